@@ -86,7 +86,8 @@ pub(crate) struct WaitArgs {
     /// Wait up to DURATION for the lock
     ///
     /// By default, quorlock waits indefinitely while another client holds the lock, but gives up
-    /// after 10 seconds if too few nodes are available. DURATION replaces both limits.
+    /// after 10 seconds if too few nodes are available. DURATION replaces both limits, and the
+    /// longer wait of `quorlock run` for a restarted server (see its --wait-for-nodes).
     ///
     /// If the lock is still held after DURATION, quorlock exits with status 75. `quorlock run`
     /// prints no error message in that case, because cron would email it.

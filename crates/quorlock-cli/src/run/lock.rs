@@ -2,13 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use quorlock::seam::join_failures;
-use quorlock::{Builder, Error, Event, Guard, LockRequest, NodeError, Observer, Redlock};
+use quorlock::seam::{Cause, join_failures};
+use quorlock::{
+    Builder, Error, Event, Guard, LockRequest, NodeError, NodeErrorKind, NodeStatus, Observer,
+    Redlock,
+};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::config::{Cluster, set_some};
-use crate::failure::{Code, Failure, with_login_advice};
+use crate::failure::{Code, Failure, cause_of, with_login_advice};
 use crate::run::RunArgs;
 use crate::run::program::program_of;
 use crate::run::shutdown::MIN_VALIDITY;
@@ -19,6 +22,8 @@ use crate::unix::signals::boot_time;
 /// The delay between attempts to read a job's completion record. It is also the minimum timeout of
 /// the first read.
 const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a job that waits for a quarantine checks for a quorum. This sends no requests.
+const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A held lock, which is released on drop.
 pub(crate) struct Lock {
@@ -186,23 +191,48 @@ pub(crate) async fn reason_to_skip(
     Ok(skip.filter(|_| !args.force))
 }
 
-/// Acquires the lock, and by default waits for a group's quarantine in addition to `wait_for`.
+/// Acquires the lock, and by default waits for a quarantine in addition to `wait_for`.
 async fn acquire(
     redlock: &Redlock,
     args: &RunArgs,
     wait_for: Option<Duration>,
 ) -> Result<Granted, Error> {
     let mut waited = Duration::ZERO;
+    let mut had_ended = false;
     loop {
         let acquired = request_lock(redlock, args, wait_for).await;
-        let Err(Error::Quarantined { ends_in, .. }) = acquired else { return acquired };
+        let Err(error) = &acquired else { return acquired };
         let statuses: Vec<_> = redlock.nodes().into_iter().map(|(_, status)| status).collect();
-        if !args.awaits_quarantine(&statuses, waited) {
+        let Some(ends_in) = quarantine_left(error, &statuses) else { return acquired };
+        if had_ended && ends_in.is_zero() || !args.awaits_quarantine(&statuses, ends_in, waited) {
             return acquired;
         }
-        sleep(ends_in).await;
-        waited += ends_in;
+        had_ended = ends_in.is_zero();
+        // A node that recovers or is bootstrapped can complete the quorum sooner.
+        let start = Instant::now();
+        sleep(QUORUM_POLL_INTERVAL).await;
+        while !redlock.has_quorum() && start.elapsed() < ends_in {
+            sleep(QUORUM_POLL_INTERVAL).await;
+        }
+        waited += start.elapsed();
     }
+}
+
+/// Returns the remaining time of the quarantine that has caused `error`. A change of `max_ttl` does
+/// not count, because waiting would complete a change that may be an accident.
+fn quarantine_left(error: &Error, statuses: &[NodeStatus]) -> Option<Duration> {
+    let is_waiting = |status: &NodeStatus| matches!(status, NodeStatus::Quarantined { ends_in, .. } if !ends_in.is_zero());
+    let (ends_in, failures) = match error {
+        Error::Quarantined { ends_in, failures, .. } => (*ends_in, failures),
+        // The quarantine may have ended just after the last attempt.
+        Error::NoQuorum { failures, .. } if !statuses.iter().any(is_waiting) => {
+            (Duration::ZERO, failures)
+        }
+        _ => return None,
+    };
+    let is_quarantine = failures.iter().any(|it| it.kind() == NodeErrorKind::Quarantined);
+    let is_change = failures.iter().any(|it| cause_of(it) == Some(Cause::MaxTtlChanging));
+    (is_quarantine && !is_change).then_some(ends_in)
 }
 
 async fn request_lock(

@@ -60,6 +60,8 @@ use crate::print::say;
 /// The default `--wait-for-nodes` of a run-once job. It is long because such a job can safely start
 /// late.
 const ONCE_NODE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// How long a job without `--wait-for-nodes` waits for quarantines.
+const QUARANTINE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The default `--wait-for-nodes` with a group, apart from its quarantine. It covers a planned
 /// failover, and the ten seconds for which sentinels may then lack the ID of the new primary.
 const GROUP_NODE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -96,8 +98,8 @@ pub(crate) struct RunArgs {
     /// --schedule]
     ///
     /// A restarted node refuses to grant locks for a minute (the max_ttl setting). By default, a
-    /// job fails if it starts while too many independent servers are in this quarantine. It waits
-    /// for the quarantine of a Sentinel group or a cluster, which follows every failover.
+    /// job waits for this quarantine if it ends within ten minutes. --wait and --no-wait turn that
+    /// off, except for a Sentinel group or a cluster, where a quarantine follows every failover.
     ///
     /// If this host connects after another host has finished and released the lock, the job runs a
     /// second time. Use --once to prevent this.
@@ -207,16 +209,27 @@ impl RunArgs {
         self.wait_for_nodes.or(for_job).or(for_group)
     }
 
-    /// Returns whether to wait for a quarantine of the nodes with these `statuses`, after having
-    /// waited for earlier quarantines for `waited`.
+    /// Returns whether to wait for a quarantine that `ends_in` this time, after having waited for
+    /// earlier quarantines for `waited`.
     ///
-    /// The quarantine of a group begins only when the first client connects to the new primary, so a
-    /// failover at noon would otherwise make that night's job fail.
-    pub(crate) fn awaits_quarantine(&self, statuses: &[NodeStatus], waited: Duration) -> bool {
+    /// A quarantine may begin only when the next client connects, so a failover or a backup at noon
+    /// would otherwise make that night's job fail.
+    pub(crate) fn awaits_quarantine(
+        &self,
+        statuses: &[NodeStatus],
+        ends_in: Duration,
+        waited: Duration,
+    ) -> bool {
+        if self.wait_for_nodes.is_some() {
+            return false;
+        }
         let mut groups = self.groups.iter().filter_map(|index| statuses.get(*index));
-        self.wait_for_nodes.is_none()
-            && waited < ONCE_NODE_TIMEOUT
-            && groups.any(|status| matches!(status, NodeStatus::Quarantined { .. }))
+        if groups.any(|status| matches!(status, NodeStatus::Quarantined { .. })) {
+            return waited < QUARANTINE_TIMEOUT;
+        }
+        // A run-once job has already been given as much time.
+        let is_plain = self.wait.limit().is_none() && !self.once.is_set();
+        is_plain && waited.saturating_add(ends_in) <= QUARANTINE_TIMEOUT
     }
 
     /// Formats the lock names and the run ID as the start of a message.

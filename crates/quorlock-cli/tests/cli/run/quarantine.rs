@@ -1,8 +1,10 @@
-//! Tests `?quarantine=off`, a `max_ttl` that differs from the nodes', and the warning about eviction.
+//! Tests the wait for a quarantine, `?quarantine=off`, a `max_ttl` that differs from the nodes', and
+//! the warning about eviction.
 
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
-use crate::support::Nodes;
+use super::screen::Screen;
+use crate::support::{Nodes, Started};
 
 fn text(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes)).concat()
@@ -26,7 +28,7 @@ fn quarantine_off_applies_to_every_command_and_is_always_shown() {
     for is_flushed in [false, true] {
         if is_flushed {
             nodes.flush();
-            let strict = nodes.run(["a", "--", "true"]).output().unwrap();
+            let strict = nodes.run(["--no-wait", "a", "--", "true"]).output().unwrap();
             assert_eq!(strict.status.code(), Some(69), "{strict:?}");
         }
         assert_eq!(succeeds(&mut quorlock("run a -- echo ran")), "ran\n");
@@ -100,4 +102,37 @@ fn run_warns_once_about_a_server_that_may_evict_its_lock() {
     let warning = run();
     assert_eq!(warning.lines().count(), 1, "{warning}");
     assert!(warning.contains("may evict locks") && warning.contains("allkeys-lru"), "{warning}");
+}
+
+#[test]
+fn a_plain_run_waits_for_a_quarantine_and_says_so_only_on_a_terminal() {
+    let nodes = Nodes::with(1, "");
+    let record = nodes.first_value("quorlock:marker:").unwrap();
+    nodes.flush();
+    let cron = Started::new(&mut nodes.shell("exec \"$QUORLOCK\" run a -- echo ran 2>&1"));
+    Screen::start(&[env!("CARGO_BIN_EXE_quorlock"), "run", "b", "--", "true"], |command| {
+        command.env("QUORLOCK_NODES", nodes.urls())
+    })
+    .wait_for("waiting: a quarantine is normal");
+    // Restoring the record ends the quarantine early.
+    nodes.query(&["SET", "quorlock:marker:", &record]);
+    assert_eq!(cron.line(), "ran");
+}
+
+#[test]
+fn run_waits_neither_beyond_its_limits_nor_for_a_change_of_max_ttl() {
+    let nodes = Nodes::with(1, "");
+    // The first case finds a record with the default `max_ttl`, and the others find none.
+    for (options, max_ttl) in [
+        ("a", "2m"),
+        ("-n a", "1m"),
+        ("-w 20s a", "1m"),
+        ("--wait-for-nodes 20s a", "1m"),
+        ("a", "11m"),
+    ] {
+        let mut run = nodes.script(options, "true");
+        let mut run = Started::new(run.env("QUORLOCK_MAX_TTL", max_ttl).stderr(Stdio::null()));
+        assert_eq!(run.wait().code(), Some(69), "{options} with {max_ttl}");
+        nodes.flush();
+    }
 }
