@@ -11,7 +11,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::config::{Cluster, set_some};
-use crate::failure::{Code, Failure, cause_of, with_login_advice};
+use crate::failure::{Code, Failure, cause_of, describe, with_login_advice};
+use crate::print::say;
 use crate::run::RunArgs;
 use crate::run::program::program_of;
 use crate::run::shutdown::MIN_VALIDITY;
@@ -22,6 +23,8 @@ use crate::unix::signals::boot_time;
 /// The delay between attempts to read a job's completion record. It is also the minimum timeout of
 /// the first read.
 const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of failed reads of a completion record after which they are reported.
+const PERSISTENT_FAILURES: u32 = 3;
 /// How often a job that waits for a quarantine checks for a quorum. This sends no requests.
 const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -80,21 +83,22 @@ pub(crate) async fn acquire_in_time(
 ) -> Result<Granted, Failure> {
     let node_timeout = args.wait_for_nodes();
     let mut lock_timeout = args.wait.limit();
+    let mut lookups = FailedLookups::default();
     if node_timeout.is_none() && !args.wait.no_wait {
-        return acquire_unless_done(redlock, args, lock_timeout).await;
+        return acquire_unless_done(redlock, args, lock_timeout, &mut lookups).await;
     }
     loop {
         // Until a quorum has replied, we do not know whether another client holds the lock.
         tokio::select! {
             biased;
-            acquired = acquire_unless_done(redlock, args, node_timeout) => return acquired,
+            acquired = acquire_unless_done(redlock, args, node_timeout, &mut lookups) => return acquired,
             () = events.wait_for(|last| matches!(last, LockEvent::Denied)) => {}
         }
         let start = Instant::now();
         tokio::select! {
             biased;
-            acquired = acquire_unless_done(redlock, args, lock_timeout) => match acquired {
-                Err(failure) if failure.is(Code::NoQuorum) => {}
+            acquired = acquire_unless_done(redlock, args, lock_timeout, &mut lookups) => match acquired {
+                Err(failure) if failure.is(Code::NoQuorum) && !lookups.has_given_up => {}
                 acquired => return acquired,
             },
             () = events.wait_for(|last| matches!(last, LockEvent::Failed(_))) => {}
@@ -111,6 +115,7 @@ async fn acquire_unless_done(
     redlock: &Redlock,
     args: &RunArgs,
     wait_for: Option<Duration>,
+    lookups: &mut FailedLookups,
 ) -> Result<Granted, Failure> {
     let start = Instant::now();
     let limit = wait_for.unwrap_or(Duration::MAX).max(RECORD_POLL_INTERVAL);
@@ -125,20 +130,32 @@ async fn acquire_unless_done(
         // If the nodes are unavailable, `acquire` waits for them.
         _ => {}
     }
-    // The nodes can grant the lock and still fail to read the record.
-    let mut lookup_time_left = args.wait_for_nodes().unwrap_or_default();
     loop {
         let left = wait_for.map(|limit| limit.saturating_sub(start.elapsed()));
         let granted = acquire(redlock, args, left).await?;
-        if !args.once.is_set()
-            || check_under_lock(redlock, args, &granted.0, &mut lookup_time_left).await?
-        {
+        if !args.once.is_set() || check_under_lock(redlock, args, &granted.0, lookups).await? {
             return Ok(granted);
         }
     }
 }
 
-/// Fails if the run has a completion record, or if lookups have failed for `time_left`.
+/// The lookups of a completion record that have failed although the nodes had granted the lock.
+#[derive(Default)]
+struct FailedLookups {
+    count: u32,
+    time: Duration,
+    has_given_up: bool,
+}
+
+impl FailedLookups {
+    /// Returns whether the failures are persistent and have used up `--wait` or `--no-wait`.
+    fn outlast_wait(&self, args: &RunArgs) -> bool {
+        let limit = args.wait_for_nodes.or_else(|| args.wait.limit());
+        self.count >= PERSISTENT_FAILURES && limit.is_some_and(|limit| self.time >= limit)
+    }
+}
+
+/// Fails if the run has a completion record, or if lookups have failed for too long.
 ///
 /// Returns `false` if the lock must be acquired again. That is the case if it was lost, as it is if
 /// this process is paused. It is also the case if lookups have failed for as long as the lock is
@@ -147,10 +164,11 @@ async fn check_under_lock(
     redlock: &Redlock,
     args: &RunArgs,
     guard: &Guard,
-    time_left: &mut Duration,
+    failed: &mut FailedLookups,
 ) -> Result<bool, Failure> {
     let validity = guard.valid_for();
     let acquired = Instant::now();
+    let mut is_last_try = failed.outlast_wait(args);
     loop {
         let start = Instant::now();
         // The nodes may have been unavailable until now, so check the clock again.
@@ -167,13 +185,24 @@ async fn check_under_lock(
             Ok(None) => return Ok(true),
             Err(error) => error,
         };
-        if !error.is_worth_retrying() || time_left.is_zero() || validity < MIN_VALIDITY {
+        if !error.is_worth_retrying() || validity < MIN_VALIDITY {
             return Err(error.into());
+        }
+        let problem = format!("{}: cannot read the completion record", args.subject());
+        if is_last_try || failed.time >= args.wait_for_nodes().unwrap_or_default() {
+            failed.has_given_up = true;
+            return Err(Failure::new(Code::of(&error), format!("{problem}: {}", describe(&error))));
+        }
+        failed.count += 1;
+        if failed.count == PERSISTENT_FAILURES {
+            say(format_args!("{problem}, and will try again: {}", describe(&error)));
         }
         if guard.is_valid() {
             sleep(RECORD_POLL_INTERVAL).await;
         }
-        *time_left = time_left.saturating_sub(start.elapsed());
+        // Only the longer timeout for the nodes applies during an outage, when renewals fail too.
+        is_last_try = failed.outlast_wait(args) && guard.extend().await.is_ok();
+        failed.time += start.elapsed();
         if !guard.is_valid() || acquired.elapsed() >= validity {
             return Ok(false);
         }

@@ -2,6 +2,7 @@
 //! hold application data. Also runs the CLI behind proxies that block some commands.
 
 mod doctor;
+mod endpoints;
 mod groups;
 mod inspection;
 mod manual;
