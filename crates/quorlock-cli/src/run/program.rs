@@ -17,6 +17,8 @@ const NESTED_NOTE: &str = "nested";
 /// other code, and too little to reveal a secret in it.
 const CODE_NOTE: &str = "code";
 const QUORLOCK: &str = "quorlock";
+/// The options that can precede a subcommand. Each one takes a value.
+const GLOBAL_OPTIONS: [&str; 3] = ["--log-format", "--nodes", "--config"];
 
 /// What a command runs.
 pub(crate) struct Program {
@@ -49,6 +51,26 @@ pub(crate) fn program_of(command: &[OsString]) -> String {
 
 impl Program {
     pub(crate) fn of(command: &[OsString]) -> Self {
+        Self::parse(command, &[])
+    }
+
+    /// Compares `command` with the one whose record has `program` and `notes`.
+    ///
+    /// Only a second comparison looks past the options before a nested `run`. Older versions do not,
+    /// and would reject their own command if its record named the program after those options.
+    pub(crate) fn compare_command(
+        command: &[OsString],
+        program: &str,
+        notes: &BTreeMap<String, String>,
+    ) -> Match {
+        match Self::of(command).compare(program, notes) {
+            Match::Same => Match::Same,
+            _ => Self::parse(command, &GLOBAL_OPTIONS).compare(program, notes),
+        }
+    }
+
+    /// Identifies the program. A nested `quorlock` may have these `options` before its `run`.
+    fn parse(command: &[OsString], options: &[&str]) -> Self {
         let matches_any = program_of(command).is_empty();
         let mut program = Self { names: Vec::new(), is_temporary: false, code: None, matches_any };
         let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
@@ -57,7 +79,7 @@ impl Program {
             match current {
                 Target::Command(words) => {
                     let Some((first, arguments)) = words.split_first() else { break };
-                    target = target_of(&program.push(first), arguments);
+                    target = target_of(&program.push(first), arguments, options);
                 }
                 Target::Script(path) => drop(program.push(path)),
                 Target::Code(code) => {
@@ -94,7 +116,7 @@ impl Program {
     }
 
     /// Compares this program with the one whose record has `program` and `notes`.
-    pub(crate) fn compare(&self, program: &str, notes: &BTreeMap<String, String>) -> Match {
+    fn compare(&self, program: &str, notes: &BTreeMap<String, String>) -> Match {
         if self.matches_any {
             return Match::Same;
         }
@@ -113,9 +135,14 @@ impl Program {
 }
 
 /// Returns what the program called `name` runs, if it is a launcher.
-fn target_of<'a>(name: &str, arguments: &[&'a str]) -> Option<Target<'a>> {
+fn target_of<'a>(name: &str, mut arguments: &[&'a str], options: &[&str]) -> Option<Target<'a>> {
     if name != QUORLOCK {
         return Launcher::named(name)?.target(arguments);
+    }
+    while let [word, rest @ ..] = arguments
+        && options.contains(&word.split('=').next()?)
+    {
+        arguments = if word.contains('=') { rest } else { rest.get(1..)? };
     }
     let ["run", arguments @ ..] = arguments else { return None };
     let separator = arguments.iter().position(|word| *word == "--")?;
@@ -169,7 +196,7 @@ mod tests {
     fn compare(first: &str, second: &str) -> Match {
         let notes = Program::of(&command(first)).notes();
         let notes = notes.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-        Program::of(&command(second)).compare(&program_of(&command(first)), &notes)
+        Program::compare_command(&command(second), &program_of(&command(first)), &notes)
     }
 
     #[test]
@@ -225,6 +252,19 @@ mod tests {
     fn older_versions_recognize_the_record_of_a_nested_run() {
         let notes = Program::of(&command("nice quorlock run x -- a.sh")).notes();
         assert_eq!(notes, [("script", "quorlock".to_owned()), ("nested", "a.sh".to_owned())]);
+    }
+
+    #[test]
+    fn options_before_a_nested_run_are_skipped_without_changing_the_record() {
+        let cli = <crate::Cli as clap::CommandFactory>::command();
+        for option in cli.get_arguments().filter_map(clap::Arg::get_long) {
+            let nested = format!("quorlock --{option} run --config=f run x -- a.sh");
+            for first in ["a.sh", "quorlock run x -- a.sh", &nested] {
+                assert_eq!(compare(first, &nested), Match::Same, "{nested} after {first}");
+            }
+            assert_eq!(compare("b.sh", &nested), Match::Other("b.sh".to_owned()));
+            assert_eq!(Program::of(&command(&nested)).notes(), []);
+        }
     }
 
     #[test]
