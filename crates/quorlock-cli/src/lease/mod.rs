@@ -10,7 +10,7 @@ mod origin;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use clap::Args;
+use clap::{ArgAction, Args};
 use quorlock::{Error, LockRequest, LostReason};
 use tokio::time::timeout;
 
@@ -78,8 +78,11 @@ pub(crate) struct ReleaseArgs {
     /// Delete the lock NAME, no matter who holds it
     ///
     /// This is unsafe if the holder is still running, so it asks for confirmation.
-    #[arg(long, value_name = "NAME")]
-    force: Option<String>,
+    #[arg(long, value_name = "NAME", num_args = 0..=1, action = ArgAction::Set)]
+    force: Option<Vec<String>>,
+    /// The name for --force, if it does not directly follow that option
+    #[arg(hide = true, requires = "force", conflicts_with = "lease")]
+    name: Option<String>,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -137,7 +140,11 @@ pub(crate) fn extend(cluster: &ClusterArgs, args: ExtendArgs) -> Result<(), Fail
 
 pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Failure> {
     let cluster = cluster.resolve()?;
-    if let Some(name) = &args.force {
+    if let Some(mut names) = args.force {
+        names.extend(args.name);
+        let [name] = &names[..] else {
+            return Err("--force requires exactly one lock name".to_owned().into());
+        };
         return force(&cluster.for_reading(), name, &args.confirm);
     }
     let stored = StoredLease::read(args.lease)?;

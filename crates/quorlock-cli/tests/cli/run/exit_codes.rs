@@ -163,3 +163,20 @@ fn a_job_outlasts_an_outage_only_with_wait_for_nodes() {
     nodes.freeze_only(&[]);
     assert_eq!((patient.line().as_str(), patient.wait().code()), ("ran", Some(0)));
 }
+
+#[test]
+fn a_forced_release_takes_one_name_in_any_position() {
+    let nodes = Nodes::with(1, "");
+    for (arguments, expected) in [
+        ("--force --yes a", (0, 0)),
+        ("--force=a -y", (0, 0)),
+        ("a --force -y", (0, 0)),
+        ("--force -y", (125, 1)),
+        ("--force a -y b", (125, 1)),
+        ("a -y", (125, 1)),
+    ] {
+        nodes.quorlock(["hold", "--no-wait", "--ttl", "1m", "a"]).output().unwrap();
+        let output = nodes.quorlock(["release"]).args(arguments.split(' ')).output().unwrap();
+        assert_eq!((output.status.code().unwrap(), nodes.keys("a")), expected, "{arguments}");
+    }
+}
