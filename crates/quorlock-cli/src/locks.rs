@@ -160,5 +160,5 @@ fn print_locks(locks: &[(Holder, &str)], total: usize, is_json: bool) -> std::io
         (cells, Style::new())
     });
     let titles = ["LOCK", "STATE", "HOLDER", "EXPIRES IN", "NODES"];
-    Table { titles, optional: &[], styled: "STATE" }.print(rows)
+    Table { titles, optional: &[], styled: "STATE", host: "HOLDER" }.print(rows)
 }

@@ -20,8 +20,10 @@ pub(crate) struct Table<const N: usize> {
     pub(crate) titles: [&'static str; N],
     /// The columns that a narrow terminal leaves out, least important first.
     pub(crate) optional: &'static [&'static str],
-    /// The column that is shown in each row's style.
+    /// The column that is shown in each row's style. It is never shortened.
     pub(crate) styled: &'static str,
+    /// The column of host names, which is shortened before any column is left out.
+    pub(crate) host: &'static str,
 }
 
 /// The values of a row, and its style. A missing value is shown as a dash.
@@ -63,6 +65,7 @@ impl<const N: usize> Table<N> {
         for (cells, style) in &all {
             let mut line = String::new();
             for &(index, width) in &columns {
+                let shorten = if self.titles[index] == self.host { shorten_host } else { shorten };
                 let text = shorten(&cells[index], limit.map_or(usize::MAX, |_| width));
                 let style = if self.titles[index] == self.styled { *style } else { Style::new() };
                 let padding = " ".repeat(width.saturating_sub(text.width()) + GAP);
@@ -73,22 +76,38 @@ impl<const N: usize> Table<N> {
         lines
     }
 
-    /// Removes optional columns, and then narrows the widest ones, until the table is at most
-    /// `limit` cells wide. Each column is given as its index and width.
+    /// Narrows the hosts, removes optional columns, and then narrows the widest ones, until the
+    /// table is at most `limit` cells wide. Each column is given as its index and width.
     fn fit(&self, columns: &mut Vec<(usize, usize)>, limit: usize) {
-        let is_too_wide = |columns: &[(usize, usize)]| {
-            columns.iter().map(|(_, width)| width + GAP).sum::<usize>() > limit + GAP
+        let total = |columns: &[(usize, usize)]| {
+            columns.iter().map(|(_, width)| width + GAP).sum::<usize>().saturating_sub(GAP)
         };
+        let is_host = |index: usize| self.titles[index] == self.host;
+        let is_styled = |index: usize| self.titles[index] == self.styled;
+        let mut host_width = 0;
+        if let Some((_, width)) = columns.iter_mut().find(|it| is_host(it.0)) {
+            host_width = *width;
+            *width = host_width.min(MIN_COLUMN_WIDTH);
+        }
         for title in self.optional {
-            if is_too_wide(columns) {
+            if total(columns) > limit {
                 columns.retain(|(index, _)| self.titles[*index] != *title);
             }
         }
-        while is_too_wide(columns)
-            && let Some((_, widest)) = columns.iter_mut().max_by_key(|(_, width)| *width)
+        while total(columns) > limit
+            && let Some((_, widest)) =
+                columns.iter_mut().filter(|it| !is_styled(it.0)).max_by_key(|it| it.1)
             && *widest > MIN_COLUMN_WIDTH
         {
             *widest -= 1;
+        }
+        // A long status can leave no room for the columns after it.
+        while total(columns) > limit && columns.last().is_some_and(|it| !is_styled(it.0)) {
+            columns.pop();
+        }
+        let spare = limit.saturating_sub(total(columns));
+        if let Some((_, width)) = columns.iter_mut().find(|it| is_host(it.0)) {
+            *width = host_width.min(*width + spare);
         }
     }
 }
@@ -97,6 +116,16 @@ fn terminal_width() -> Option<usize> {
     let variable = std::env::var("COLUMNS").ok().and_then(|columns| columns.trim().parse().ok());
     let terminal = || terminal_size::terminal_size_of(stdout()).map(|(width, _)| width.0);
     variable.filter(|columns| *columns > 0).or_else(terminal).map(usize::from)
+}
+
+/// Shortens the domain of `host` first, because hosts usually share it.
+fn shorten_host(host: &str, width: usize) -> String {
+    match host.split_once('.') {
+        Some((name, _)) if host.width() > width && name.contains(char::is_alphabetic) => {
+            if name.width() < width { format!("{name}…") } else { shorten(name, width) }
+        }
+        _ => shorten(host, width),
+    }
 }
 
 /// Replaces the middle of `text` with an ellipsis if it is wider than `width`. Similar names often
@@ -122,8 +151,12 @@ fn shorten(text: &str, width: usize) -> String {
 mod tests {
     use super::*;
 
-    const TABLE: Table<4> =
-        Table { titles: ["NAME", "A", "B", "STATE"], optional: &["B", "A"], styled: "STATE" };
+    const TABLE: Table<4> = Table {
+        titles: ["NAME", "A", "B", "STATE"],
+        optional: &["B", "A"],
+        styled: "STATE",
+        host: "A",
+    };
 
     fn row(name: &str, limit: Option<usize>) -> String {
         let cells = [Some(name), Some("aaaa"), None, Some("ok")].map(|it| it.map(str::to_owned));
@@ -142,6 +175,20 @@ mod tests {
             (Some(1), "012345…bcdef  ok"),
         ] {
             assert_eq!(row(name, limit), expected, "{limit:?}");
+        }
+    }
+
+    #[test]
+    fn a_host_is_shortened_first_and_a_status_never() {
+        let cells = ["job", "worker-0041.example.org", "b", "failed (exit 3) x3"];
+        for (limit, expected) in [
+            (52, "job   worker-0041.example.org  b  failed (exit 3) x3"),
+            (41, "job   worker-0041…  b  failed (exit 3) x3"),
+            (38, "job   worker-0041…  failed (exit 3) x3"),
+            (20, "job   failed (exit 3) x3"),
+        ] {
+            let row = (cells.map(|it| Some(it.to_owned())), Style::new());
+            assert_eq!(TABLE.lines([row].into_iter(), Some(limit))[1], expected);
         }
     }
 

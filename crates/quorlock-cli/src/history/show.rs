@@ -28,11 +28,13 @@ pub(crate) const JOBS: Table<10> = Table {
     ],
     optional: &["RUN", "SCHEDULE", "LAST SUCCESS", "HOST", "STARTED"],
     styled: "STATUS",
+    host: "HOST",
 };
 pub(crate) const ATTEMPTS: Table<6> = Table {
     titles: ["RUN", "OUTCOME", "HOST", "PID", "STARTED", "DURATION"],
     optional: &["PID", "DURATION", "HOST"],
     styled: "OUTCOME",
+    host: "HOST",
 };
 const FAILURE: Style = AnsiColor::Red.on_default().bold();
 /// A weekday identifies a time that is less than this far ahead.
