@@ -48,6 +48,13 @@ const CASES: &[Case] = &[
         variables: &[("QUORLOCK_NODES", "redis://a,redis://x")],
         ..case(Err("QUORLOCK_NODES and ~/.config/quorlock.toml:1: `nodes` list different nodes"))
     },
+    // `--nodes` may be a tunnel to the default file's nodes, so the dropped prefix is reported.
+    Case {
+        found: PRODUCTION,
+        options: &["redis://x"],
+        notice: "~/.config/quorlock.toml:2: `prefix` is ignored",
+        ..case(Ok(("x", "", "")))
+    },
     // The environment lists different nodes than the default file.
     Case {
         found: PRODUCTION,
