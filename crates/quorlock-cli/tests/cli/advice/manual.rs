@@ -130,3 +130,20 @@ fn tls_nodes_does_not_overwrite_another_configuration() {
         assert!(text(&output).contains("empty directory"), "{}", text(&output));
     }
 }
+
+#[test]
+fn the_commands_that_change_a_password_work_in_a_shell() {
+    let Some(server) = Server::start("user quorlock on >old +@all") else { return };
+    let Some(client) = installed(["redis-cli", "valkey-cli"]) else {
+        return skip("neither redis-cli nor valkey-cli is installed");
+    };
+    fs::write(server.path().join("new.password"), "new\n").unwrap();
+    let mut accepted = Vec::new();
+    for step in manual_page("servers.md").split('`').filter(|it| it.contains("cat new.password")) {
+        let step = step.replace("redis-cli", &format!("{} -p {}", client.display(), server.port));
+        Command::new("sh").args(["-c", &step]).current_dir(server.path()).output().unwrap();
+        accepted
+            .push(["old", "new"].map(|it| server.query::<()>(&["AUTH", "quorlock", it]).is_ok()));
+    }
+    assert_eq!(accepted, [[true, true], [false, true]]);
+}
