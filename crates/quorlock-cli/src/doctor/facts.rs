@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
-use futures::future::{join_all, try_join};
+use futures::future::{join_all, join3, try_join};
 use quorlock::seam::history::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
 use quorlock::seam::{Cause, GroupSurvey, failure_of};
 use quorlock::tools::{MEMBERSHIP_KEY_PREFIX, key_patterns};
@@ -12,7 +12,10 @@ use quorlock::{NodeError, NodeErrorKind, NodeStatus, Redlock};
 use tokio::time::timeout;
 
 use crate::config::{Access, Cluster};
-use crate::failure::{Failure, cause_of, is_denied};
+use crate::failure::{Failure, cause_of};
+
+/// The start of the lock names with which the nodes are tested.
+pub(crate) const TEST_NAME_PREFIX: &str = "quorlock-doctor-";
 
 /// The input to the rules.
 #[derive(Clone, Debug)]
@@ -53,13 +56,21 @@ pub(crate) struct Node {
     pub(crate) server: Option<Server>,
     /// The answers of the sentinels or cluster members, if the node is a group.
     pub(crate) survey: Option<GroupSurvey>,
+    /// The error with which a test lock has failed on this node.
+    pub(crate) lock_error: Option<Fault>,
 }
 
 impl Node {
     /// Returns `true` if the node can grant new locks. A server can pass the library's node check
     /// and still reject writes.
     pub(crate) fn grants(&self) -> bool {
-        matches!(self.status, Status::Grants) && self.write_error().is_none()
+        matches!(self.status, Status::Grants)
+            && self.write_error().is_none()
+            && self.lock_error.is_none()
+    }
+
+    pub(crate) fn lacks_config(&self) -> bool {
+        self.server.as_ref().is_some_and(|server| server.lacks_config)
     }
 
     /// Returns `true` if the node is unreachable or cannot be used with its current configuration.
@@ -96,7 +107,11 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
-    fn no_answer(message: String) -> Self {
+    fn is_denied(&self) -> bool {
+        self.cause.as_ref().is_some_and(Cause::is_denied_by_acl)
+    }
+
+    pub(crate) fn no_answer(message: String) -> Self {
         Self { kind: NodeErrorKind::NoAnswer, cause: None, details: message.clone(), message }
     }
 }
@@ -156,6 +171,16 @@ pub(crate) struct Server {
     pub(crate) has_completion_records: bool,
     /// The commands that are disabled, or that a proxy or managed service did not forward.
     pub(crate) unavailable_commands: Vec<&'static str>,
+    /// Whether the server's settings apparently cannot be changed with `CONFIG`.
+    pub(crate) lacks_config: bool,
+    /// Whether there is no prefix, and the user's ACL covers only some lock names.
+    pub(crate) denies_test_key: bool,
+    /// Whether quorlock's keys are in several slots, which one request cannot combine.
+    pub(crate) rejects_several_slots: bool,
+    /// Whether the server has the command options of Redis 6.2, if that is known.
+    pub(crate) has_recent_options: Option<bool>,
+    /// Whether the connection is subscribed to a channel. It is checked only if `timeout` is set.
+    pub(crate) is_subscribed: bool,
 }
 
 /// A sample of the keys in the node's database, counted by owner. Both counts are zero if no sample
@@ -231,7 +256,7 @@ const SETTINGS: [&str; 7] = [
     "cluster-require-full-coverage",
 ];
 
-/// Connects to the nodes and queries each server.
+/// Connects to the nodes and queries each server with commands that have a key.
 ///
 /// # Errors
 ///
@@ -261,19 +286,10 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
             status = Status::Unusable(fault.clone());
         }
         let server = probed.ok();
-        Node { name: name.clone(), access, status, server, survey }
+        Node { name: name.clone(), access, status, server, survey, lock_error: None }
     });
-    let mut nodes: Vec<_> = nodes.collect();
+    let nodes = nodes.collect();
     let can_bootstrap = redlock.can_bootstrap().await;
-    // Send the commands without keys last, because a proxy may respond by closing the connection.
-    let servers = statuses.iter().zip(&mut nodes).filter_map(|((name, _), node)| {
-        Some(probe_without_keys(probe(name), node.server.as_mut()?))
-    });
-    join_all(servers).await;
-    for node in nodes.iter_mut().filter(|node| node.is_unusable()) {
-        // Discard the result if the server revealed nothing, for example because the login failed.
-        node.server.take_if(|server| server.info.is_empty());
-    }
     Ok(Facts {
         nodes,
         can_bootstrap,
@@ -282,6 +298,20 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
         request_timeout: redlock.time_limit(),
         ttl: cluster.ttl(),
     })
+}
+
+/// Adds the facts that need commands without a key.
+pub(crate) async fn complete(redlock: &Redlock, facts: &mut Facts) {
+    let record = format!("{MEMBERSHIP_KEY_PREFIX}{}", facts.prefix);
+    let servers = facts.nodes.iter_mut().filter_map(|node| {
+        let probe = Probe { redlock, node: &node.name, record: &record };
+        Some(probe_without_keys(probe, &node.access.user, node.server.as_mut()?))
+    });
+    join_all(servers).await;
+    for node in facts.nodes.iter_mut().filter(|node| node.is_unusable()) {
+        // Discard the result if the server revealed nothing, for example because the login failed.
+        node.server.take_if(|server| server.info.is_empty());
+    }
 }
 
 /// Sends read-only commands to one node.
@@ -300,6 +330,13 @@ impl Probe<'_> {
         self.redlock.raw_command(self.node, &["EVAL", script, "1", self.record]).await
     }
 
+    async fn send(self, command: &[&str]) -> Result<Vec<String>, Fault> {
+        match timeout(PROBE_TIMEOUT, self.redlock.raw_command(self.node, command)).await {
+            Ok(reply) => reply.map_err(|error| Fault::from(&error)),
+            Err(elapsed) => Err(Fault::no_answer(elapsed.to_string())),
+        }
+    }
+
     /// Sends a command that has no key. If it fails, returns `None` and adds the command's name to
     /// `unavailable`, unless the cause is a missing ACL permission.
     async fn keyless(
@@ -307,10 +344,10 @@ impl Probe<'_> {
         command: &[&'static str],
         unavailable: &mut Vec<&'static str>,
     ) -> Option<Vec<String>> {
-        match timeout(PROBE_TIMEOUT, self.redlock.raw_command(self.node, command)).await {
-            Ok(Ok(reply)) => return Some(reply),
-            Ok(Err(error)) if is_denied(&error) => {}
-            _ => unavailable.extend(command.first()),
+        match self.send(command).await {
+            Ok(reply) => return Some(reply),
+            Err(fault) if fault.is_denied() => {}
+            Err(_) => unavailable.extend(command.first()),
         }
         None
     }
@@ -332,6 +369,9 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
             NodeErrorKind::Misconfigured if is_command_denied(&error) => {
                 server.missing_permissions.push(permission.to_owned());
             }
+            _ if prefix.is_empty() && cause_of(&error) == Some(Cause::KeyDenied) => {
+                server.denies_test_key = true;
+            }
             // Either the user may not access the key, or the server rejects all writes.
             NodeErrorKind::Misconfigured | NodeErrorKind::Refused if permission == "+set" => {
                 server.write_error = Some(Fault::from(&error));
@@ -339,7 +379,7 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
             _ => {}
         }
     }
-    if server.write_error.is_none() {
+    if server.write_error.is_none() && !server.denies_test_key {
         let check_access = async |pattern: String| {
             let key = pattern.trim_matches(['~', '*']);
             let reply = redlock.raw_command(node, &["EXISTS", key]).await;
@@ -363,7 +403,17 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
         let count = |text: &str| text.parse().unwrap_or_default();
         server.sample = KeySample { own: count(own), foreign: count(foreign) };
     }
-    server.has_completion_records = has_completion_records(probe, prefix).await;
+    let key = test_key(redlock, prefix);
+    let two_keys = ["EVAL", "return 1", "2", &key, probe.record];
+    let (has_records, has_options, reply) = join3(
+        has_completion_records(probe, prefix),
+        has_recent_options(probe, &key),
+        probe.send(&two_keys),
+    )
+    .await;
+    server.has_completion_records = has_records;
+    server.has_recent_options = has_options;
+    server.rejects_several_slots = reply.is_err_and(|fault| fault.details.contains("CROSSSLOT"));
     Ok(server)
 }
 
@@ -382,7 +432,7 @@ async fn has_completion_records(probe: Probe<'_>, prefix: &str) -> bool {
 /// Returns the ACL permissions that the user lacks for wait queues, the history and
 /// `quorlock locks`. The commands have no effect, because their key does not exist.
 async fn denied_optional_commands(probe: Probe<'_>, prefix: &str) -> Vec<String> {
-    let key = &*format!("{prefix}{}", probe.redlock.id());
+    let key = &*test_key(probe.redlock, prefix);
     let commands: [&[&str]; 5] = [
         &["ZADD", key, "XX", "0", ""],
         &["ZRANGE", key, "0", "0"],
@@ -397,12 +447,6 @@ async fn denied_optional_commands(probe: Probe<'_>, prefix: &str) -> Vec<String>
             denied.push(format!("+{}", command[0].to_lowercase()));
         }
     }
-    // `SUBSCRIBE` cannot be tried without disturbing the connection, but it is granted together with
-    // `PUBLISH`. Nobody subscribes to this channel.
-    let published = probe.redlock.raw_command(probe.node, &["PUBLISH", "quorlock:", ""]).await;
-    if published.is_err_and(|error| is_denied(&error)) {
-        denied.extend(["&quorlock:*", "+subscribe", "+publish"].map(str::to_owned));
-    }
     let scan = probe.script("return redis.pcall('SCAN', '0', 'COUNT', '1').err or ''").await;
     let cause = scan.ok().and_then(|reply| Cause::of_reply(&reply.concat()));
     if cause.is_some_and(|cause| cause.is_denied_by_acl()) {
@@ -412,7 +456,7 @@ async fn denied_optional_commands(probe: Probe<'_>, prefix: &str) -> Vec<String>
 }
 
 /// Adds the facts that scripts could not read. A failure here does not make the node unusable.
-async fn probe_without_keys(probe: Probe<'_>, server: &mut Server) {
+async fn probe_without_keys(probe: Probe<'_>, user: &str, server: &mut Server) {
     let mut unavailable = Vec::new();
     if server.info.is_empty() {
         server.info = fields(&probe.keyless(&["INFO"], &mut unavailable).await.unwrap_or_default());
@@ -420,14 +464,57 @@ async fn probe_without_keys(probe: Probe<'_>, server: &mut Server) {
     if server.clock.is_none() {
         server.measure(async || probe.keyless(&["TIME"], &mut unavailable).await).await;
     }
+    // `SUBSCRIBE` cannot be tried without disturbing the connection, but it is granted together with
+    // `PUBLISH`. Nobody subscribes to this channel.
+    let published = probe.send(&["PUBLISH", "quorlock:", ""]).await;
+    if published.is_err_and(|fault| fault.is_denied()) && server.write_error.is_none() {
+        let permissions = ["&quorlock:*", "+subscribe", "+publish"];
+        server.missing_optional_permissions.extend(permissions.map(str::to_owned));
+    }
     // Skip `CONFIG GET` on Redis 6, whose statistics do not distinguish it from `CONFIG RESETSTAT`.
     // The node check would have to assume that a data loss was hidden, which can lengthen a
     // quarantine.
     if server.version().is_some_and(|version| version >= (7, 0)) {
         let command = [&["CONFIG", "GET"], &SETTINGS[..]].concat();
-        server.config = pairs(probe.keyless(&command, &mut unavailable).await.unwrap_or_default());
+        let reply = probe.keyless(&command, &mut unavailable).await;
+        // If another user is denied the command, an administrator can probably still run it.
+        server.lacks_config =
+            unavailable.contains(&"CONFIG") || reply.is_none() && user == "default";
+        server.config = pairs(reply.unwrap_or_default());
+    } else {
+        match probe.send(&["COMMAND", "INFO", "config"]).await {
+            Ok(reply) if reply.is_empty() => {
+                unavailable.push("CONFIG");
+                server.lacks_config = true;
+            }
+            Ok(_) => {}
+            Err(fault) => server.lacks_config = !fault.is_denied(),
+        }
+    }
+    if server.setting("timeout").is_some_and(|seconds| seconds != "0") {
+        server.is_subscribed = is_subscribed(probe).await.unwrap_or_default();
     }
     server.unavailable_commands = unavailable;
+}
+
+async fn is_subscribed(probe: Probe<'_>) -> Result<bool, Fault> {
+    let id = probe.send(&["CLIENT", "ID"]).await?.concat();
+    Ok(probe.send(&["CLIENT", "LIST", "ID", &id]).await?.concat().contains(" sub=1 "))
+}
+
+/// Returns whether the server understands an option that Redis 6.2 has added, or `None` if that is
+/// unknown. Compatible servers report versions that say little about their commands.
+async fn has_recent_options(probe: Probe<'_>, key: &str) -> Option<bool> {
+    let script = "return redis.call('ZRANGE', KEYS[1], '0', '0', 'BYSCORE')";
+    match probe.send(&["EVAL", script, "1", key]).await {
+        Ok(_) => Some(true),
+        Err(fault) => fault.details.contains("syntax error").then_some(false),
+    }
+}
+
+/// Returns a key that does not exist, and that the same ACL patterns cover as the test locks.
+fn test_key(redlock: &Redlock, prefix: &str) -> String {
+    format!("{prefix}{TEST_NAME_PREFIX}{}", redlock.id())
 }
 
 fn is_command_denied(error: &NodeError) -> bool {
@@ -444,7 +531,7 @@ pub(crate) async fn refusals(
     node: &str,
     prefix: &str,
 ) -> Vec<(&'static str, NodeError)> {
-    let key = &*format!("{prefix}{}", redlock.id());
+    let key = &*test_key(redlock, prefix);
     let commands: [(_, &[&str]); 6] = [
         ("+set", &["SET", key, "", "XX", "PX", "1"]),
         ("+pexpire", &["PEXPIRE", key, "1"]),

@@ -75,8 +75,8 @@ pub(crate) fn restarted_replicas(node: &Node, _: &Facts) -> Option<Problem> {
     (!replicas.is_empty()).then(|| problem.with_detail(replicas.join(", ")))
 }
 
-/// Reports `cluster-require-full-coverage`. If the setting cannot be read, it is assumed to have its
-/// default value.
+/// Reports `cluster-require-full-coverage`. If the setting cannot be read, this is at most a note,
+/// because managed services differ in their defaults.
 pub(crate) fn depends_on_other_shards(node: &Node, _: &Facts) -> Option<Problem> {
     let server = node.server.as_ref().filter(|_| node.access.address.is_cluster())?;
     let setting = server.setting("cluster-require-full-coverage");
@@ -87,12 +87,19 @@ pub(crate) fn depends_on_other_shards(node: &Node, _: &Facts) -> Option<Problem>
     let what = "stops granting and renewing locks if any shard is down";
     let why = "That is the effect of `cluster-require-full-coverage yes`, the default. With `no`, \
                other applications get errors only for the keys of the shard that is down.";
-    let fix = "if that suits the other applications, run this on every member:\n\
+    let fix = "if that suits the other applications, do this on every member:\n\
                CONFIG SET cluster-require-full-coverage no";
     if shards == 0 {
         return Some(Problem::new("full-coverage", Severity::Note, what, why, fix));
     }
     let fix = format!("give every shard a working replica, or,\n{fix}");
-    let problem = Problem::new("full-coverage", Severity::Warning, what, why, fix);
+    let problem = if setting.is_some() {
+        Problem::new("full-coverage", Severity::Warning, what, why, fix)
+    } else {
+        let what = "may stop granting and renewing locks if another shard is down";
+        let why = "That happens unless `cluster-require-full-coverage` is `no`. The setting could \
+                   not be read.";
+        Problem::new("full-coverage", Severity::Note, what, why, fix)
+    };
     Some(problem.with_detail(format!("other shards without a working replica: {shards}")))
 }

@@ -68,6 +68,9 @@ impl Problem {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct AffectedNode {
     pub(crate) node: String,
+    /// The node's address, if `node_names` gives it another name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    address: Option<String>,
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(crate) detail: Text,
 }
@@ -81,10 +84,14 @@ pub(crate) struct Finding {
 }
 
 /// Merges problems that differ only in their node and details, and sorts the most severe first.
-pub(crate) fn findings(problems: impl IntoIterator<Item = (String, Problem)>) -> Vec<Finding> {
+pub(crate) fn findings<'a>(
+    problems: impl IntoIterator<Item = (&'a Node, Problem)>,
+) -> Vec<Finding> {
     let mut findings: Vec<Finding> = Vec::new();
     for (node, mut problem) in problems {
-        let affected = AffectedNode { node, detail: take(&mut problem.detail) };
+        let address = Some(node.access.address.to_string()).filter(|it| *it != node.name);
+        let affected =
+            AffectedNode { node: node.name.clone(), address, detail: take(&mut problem.detail) };
         match findings.iter_mut().find(|finding| finding.problem == problem) {
             Some(finding) => finding.nodes.push(affected),
             None => findings.push(Finding { problem, nodes: vec![affected] }),
@@ -126,7 +133,8 @@ fn report(facts: &Facts, findings: &[Finding], use_color: bool) -> String {
         lines.push(String::new());
     }
     if findings.iter().any(|finding| finding.problem.fix.contains(" SET")) {
-        lines.extend(wrap(PERSISTENCE_REMINDER, ""));
+        let lacks_config = facts.nodes.iter().all(Node::lacks_config);
+        lines.extend(wrap(if lacks_config { ACL_REMINDER } else { PERSISTENCE_REMINDER }, ""));
         lines.push(String::new());
     }
     lines.push(summary(facts) + "\n");
@@ -135,7 +143,11 @@ fn report(facts: &Facts, findings: &[Finding], use_color: bool) -> String {
 
 /// The reminder that follows the findings if any fix changes a setting or an ACL user.
 const PERSISTENCE_REMINDER: &str = "Changes made with CONFIG SET or ACL SETUSER are lost when the \
-     server restarts, unless you save them with CONFIG REWRITE or ACL SAVE.";
+     server restarts, unless you save them with CONFIG REWRITE or ACL SAVE. On a managed service, \
+     make them in the provider's console instead.";
+/// The reminder for servers without `CONFIG`.
+const ACL_REMINDER: &str = "Changes made with ACL SETUSER are lost when the server restarts, unless \
+     you save them with ACL SAVE. On a managed service, make them in the provider's console instead.";
 
 /// Formats a finding as a headline for each affected node, followed by the explanation and the fix.
 /// If all `total_nodes` nodes are affected in the same way, they share one headline.
@@ -165,7 +177,12 @@ fn format_finding(finding: &Finding, total_nodes: usize, use_color: bool) -> Vec
     if has_same_detail && nodes.len() == total_nodes && total_nodes > 1 {
         add("every node", &nodes[0].detail);
     } else {
-        nodes.iter().for_each(|node| add(&node.node, &node.detail));
+        for AffectedNode { node, address, detail } in nodes {
+            match address {
+                Some(address) => add(&format!("{node} (at {address})"), detail),
+                None => add(node, detail),
+            }
+        }
     }
     lines.extend(wrap(&escape_controls(why), MARGIN));
     // Do not wrap the fix, because it may contain commands for the user to copy.
@@ -284,6 +301,7 @@ mod tests {
             status: Status::Grants,
             server: Some(Server::default()),
             survey: None,
+            lock_error: None,
         };
         let mut nodes = ["a", "b", "c"].map(node);
         for node in &mut nodes[..2] {
@@ -306,8 +324,8 @@ mod tests {
     #[test]
     fn a_finding_lists_each_node_but_explains_the_problem_once() {
         let expected = "\
-error: a may evict locks (lru)
-error: b may evict locks (lru)
+error: a (at /a/0) may evict locks (lru)
+error: b (at /b/0) may evict locks (lru)
   When the server runs out of memory, it can evict a lock, which another client
   can then acquire. Other applications may use this server. With `noeviction`, a
   full cache rejects all writes.
@@ -316,7 +334,8 @@ error: b may evict locks (lru)
        otherwise, move the locks to dedicated servers (docs/maintenance.md)
 
 Changes made with CONFIG SET or ACL SETUSER are lost when the server restarts,
-unless you save them with CONFIG REWRITE or ACL SAVE.
+unless you save them with CONFIG REWRITE or ACL SAVE. On a managed service, make
+them in the provider's console instead.
 
 All 3 nodes can grant locks.
 ";

@@ -6,7 +6,9 @@ mod findings;
 mod groups;
 mod refusals;
 mod rules;
+mod test_locks;
 mod usage;
+mod without_config;
 
 use std::process::ExitCode;
 
@@ -21,9 +23,9 @@ use crate::nodes::with_handle;
 /// Check the nodes for problems and suggest fixes
 ///
 /// Inspects the configuration, state and clock of every server, using the same credentials as the
-/// clients. It does not acquire any locks. Like any client, it stores the node list on servers that
-/// do not have one yet. For a Sentinel group or a cluster, it also compares the answers of all
-/// sentinels or cluster members.
+/// clients. It briefly acquires test locks, whose names start with quorlock-doctor-. Like any
+/// client, it stores the node list on servers that do not have one yet. For a Sentinel group or a
+/// cluster, it also compares the answers of all sentinels or cluster members.
 ///
 /// Some fixes are safe only on a server that is dedicated to locks, and the report marks them as
 /// such. If a server holds other data, is a replica or belongs to a cluster, the report suggests an
@@ -55,7 +57,10 @@ fn diagnose(cluster: &ClusterArgs, args: &DoctorArgs) -> Result<Option<Severity>
     let cluster = cluster.resolve()?.for_checking();
     let mut worst = None;
     with_handle(&cluster, async |redlock| {
-        let facts = facts::collect(redlock, &cluster).await?;
+        let mut facts = facts::collect(redlock, &cluster).await?;
+        test_locks::acquire(redlock, &mut facts).await;
+        // Send the commands without keys last, because a proxy may respond by closing the connection.
+        facts::complete(redlock, &mut facts).await;
         let findings = rules::evaluate(&facts);
         worst = findings.first().map(|finding| finding.problem.severity);
         let show = if args.json { show_json } else { show_text };

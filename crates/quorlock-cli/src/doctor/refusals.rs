@@ -10,7 +10,8 @@ use crate::doctor::findings::{Problem, Severity};
 use crate::doctor::groups::unconfirmed;
 use crate::doctor::usage::{MOVE_LOCKS, Usage};
 
-/// Reports why a node cannot grant locks. Every such node gets exactly one finding from this rule.
+/// Reports why a node cannot grant locks. Every such node gets exactly one finding from this rule,
+/// unless only the test locks have failed on it.
 pub(crate) fn cannot_grant_locks(node: &Node, facts: &Facts) -> Option<Problem> {
     if let Some(left) = node.status.quarantine_secs() {
         return Some(quarantined(facts).with_detail(format!("for another {left}s")));
@@ -19,15 +20,24 @@ pub(crate) fn cannot_grant_locks(node: &Node, facts: &Facts) -> Option<Problem> 
         Status::Unusable(fault) => unusable(fault, node, facts),
         Status::Grants | Status::Quarantined { .. } => from_cause(node.write_error()?, node, facts),
     };
-    let severity = if facts.has_quorum() { Severity::Warning } else { Severity::Error };
+    // Clients with another list can form their own quorum, so this client's quorum is no protection.
+    let is_unsafe = matches!(&node.status, Status::Unusable(fault) if lists_other_nodes(fault));
+    let severity =
+        if facts.has_quorum() && !is_unsafe { Severity::Warning } else { Severity::Error };
     Some(Problem { severity, ..problem })
 }
 
 /// Identifies the problem of a node that the library does not use.
 fn unusable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
+    if fault.details.contains("quarantine=off") {
+        return needs_waiver(fault, node);
+    }
     let has_no_primary = node.survey.as_ref().is_some_and(|survey| survey.primary.is_none());
     if has_no_primary || fault.kind == NodeErrorKind::Unconfirmed {
         return unconfirmed(&fault.message);
+    }
+    if fault.kind == NodeErrorKind::ConfigMismatch {
+        return from_cause(fault, node, facts);
     }
     // A cluster member may also be refused as a replica, or redirect the node check to another
     // member. Report it as a cluster member in either case.
@@ -96,6 +106,23 @@ fn cluster(node: &Node) -> Problem {
     Problem::new("cluster", Severity::Error, "is part of a cluster", why, fix)
 }
 
+/// Returns the problem of a server that the library accepts only with `quarantine=off`.
+fn needs_waiver(fault: &Fault, node: &Node) -> Problem {
+    let why = "quorlock cannot detect this server's restarts or failovers. With `quarantine=off`, \
+               they can give a lock to two clients, as with a plain Redis lock.";
+    let mut fix =
+        "if that is acceptable, use it as the only node, with `?quarantine=off`".to_owned();
+    let mut rule = "refused";
+    if fault.kind == NodeErrorKind::Cluster || node.access.address.is_cluster() {
+        rule = "cluster";
+        fix += "\nafter the primary's own `redis://` or `rediss://` URL,";
+        fix += &format!("\nand a `prefix` with a hash tag, such as `{EXAMPLE_PREFIX}`");
+    }
+    fix += &format!("\notherwise, {MOVE_LOCKS}");
+    Problem::new(rule, Severity::Error, "cannot keep locks exclusive", why, fix)
+        .with_detail(fault.details.clone())
+}
+
 fn same_server(node: &Node, facts: &Facts) -> Problem {
     let run_id = |node: &Node| node.server.as_ref().map(|server| server.text("run_id").to_owned());
     let own = run_id(node);
@@ -112,9 +139,17 @@ fn same_server(node: &Node, facts: &Facts) -> Problem {
     .with_detail(duplicate.map(|other| format!("same as {}", other.name)).unwrap_or_default())
 }
 
-fn mismatch(difference: &str, facts: &Facts) -> Problem {
+/// Returns whether a membership record differs in more than its `max_ttl`.
+fn lists_other_nodes(fault: &Fault) -> bool {
+    let Some(Cause::Mismatch { difference }) = &fault.cause else { return false };
+    !difference.starts_with("`max_ttl`") || fault.details.contains("node_names")
+}
+
+fn mismatch(difference: &str, fault: &Fault, facts: &Facts) -> Problem {
+    // For another list, the library's advice includes the names to use.
+    let detail = if lists_other_nodes(fault) { &fault.details } else { difference };
     let fix = format!(
-        "configure all clients with the same `nodes` and `max_ttl`\n\
+        "give all clients the same `nodes` or `node_names`, and `max_ttl`\n\
          or stop all clients, wait for the longest `max_ttl` among them,\n\
          and run this in the database of every node (redis-cli -n DB):\n\
          DEL '{MEMBERSHIP_KEY_PREFIX}{}'",
@@ -122,7 +157,7 @@ fn mismatch(difference: &str, facts: &Facts) -> Problem {
     );
     let what = "is used by clients with different settings";
     let why = "Clients with different settings could hold the same lock.";
-    Problem::new("mismatch", Severity::Error, what, why, fix).with_detail(difference.to_owned())
+    Problem::new("mismatch", Severity::Error, what, why, fix).with_detail(detail.to_owned())
 }
 
 const REQUIRE_PASSWORD: &str = "follow \"Require a password\" in docs/servers.md";
@@ -141,7 +176,7 @@ fn from_cause(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
         }
         // Some servers, such as Redis 6, do not report which command in a script was denied.
         Some(Cause::Denied) => command_denied(),
-        Some(Cause::Mismatch { difference }) => mismatch(difference, facts),
+        Some(Cause::Mismatch { difference }) => mismatch(difference, fault, facts),
         Some(Cause::Sentinel { advice }) => {
             let why = "A sentinel stores no locks, but it can name the primary that does.";
             Problem::new("sentinel", Severity::Error, "is a Sentinel", why, advice.clone())

@@ -6,15 +6,18 @@ use crate::doctor::facts::{Facts, Node, Server};
 use crate::doctor::findings::{Finding, Problem, Severity, findings};
 use crate::doctor::refusals::{self, with_memory_fix};
 use crate::doctor::usage::{MOVE_LOCKS, Usage, persistent_data};
-use crate::doctor::{failovers, groups};
+use crate::doctor::{failovers, groups, test_locks, without_config};
 
 /// Checks one node for one problem. A rule can use the [`Facts`] to compare the node with others.
 type Rule = fn(&Node, &Facts) -> Option<Problem>;
 
 /// All rules. Findings of equal severity are printed in this order.
-const RULES: [Rule; 37] = [
+const RULES: [Rule; 41] = [
     refusals::cannot_grant_locks,
+    test_locks::failed,
     refusals::missing_permissions,
+    test_locks::denied,
+    test_locks::needs_hash_tag,
     groups::mixed_seeds,
     groups::misconfigured_witnesses,
     groups::wrong_announcements,
@@ -40,6 +43,7 @@ const RULES: [Rule; 37] = [
     slow,
     clock_offset,
     old_version,
+    is_garnet,
     on_one_host,
     node_count,
     has_replicas,
@@ -55,7 +59,10 @@ const RULES: [Rule; 37] = [
 /// Applies every rule to every node.
 pub(crate) fn evaluate(facts: &Facts) -> Vec<Finding> {
     let each = |rule: Rule| {
-        facts.nodes.iter().filter_map(move |node| Some((node.name.clone(), rule(node, facts)?)))
+        facts
+            .nodes
+            .iter()
+            .filter_map(move |node| Some((node, without_config::adapt(rule(node, facts)?, node))))
     };
     findings(RULES.into_iter().flat_map(each))
 }
@@ -139,7 +146,16 @@ fn evicts(node: &Node, _: &Facts) -> Option<Problem> {
 fn waives_quarantine(node: &Node, _: &Facts) -> Option<Problem> {
     let why = "After a restart, a flush or a failover, this client can acquire a lock that any \
                other client still holds. Fencing tokens then depend on the clients' clocks.";
-    let fix = "if a second holder would do harm, remove `quarantine=off` from the URLs";
+    let needs_waiver = |server: &Server| {
+        let is_anonymous = server.text("run_id").is_empty() || server.text("role").is_empty();
+        is_anonymous || server.is_cluster_member() && !node.access.address.is_group()
+    };
+    let fix = if node.server.as_ref().is_some_and(needs_waiver) {
+        "if a second holder would do harm, move the locks to servers that work\n\
+         without this parameter (docs/deployment.md)"
+    } else {
+        "if a second holder would do harm, remove `quarantine=off` from the URLs"
+    };
     let problem = Problem::new("quarantine-off", Severity::Note, "has `quarantine=off`", why, fix);
     node.access.address.waives_quarantine().then_some(problem)
 }
@@ -220,7 +236,10 @@ fn not_durable(node: &Node, facts: &Facts) -> Option<Problem> {
     let what = "may lose acknowledged writes";
     let fix = commands.collect::<Vec<_>>().join("\n");
     let mut risk = "`appendfsync always` makes every write wait for the disk.".to_owned();
-    if *first == "appendonly" {
+    if *first == "appendonly" && server.lacks_config {
+        risk += " A server that starts with `appendonly yes` and no append-only file loses all its \
+                 data, so do not just edit redis.conf.";
+    } else if *first == "appendonly" {
         risk += " A server that starts with `appendonly yes` and no append-only file loses all its \
                  data, so wait for the first rewrite to finish before you run CONFIG REWRITE or \
                  edit redis.conf (docs/servers.md).";
@@ -234,7 +253,7 @@ fn hides_persistence(node: &Node, facts: &Facts) -> Option<Problem> {
     let server = node.server.as_ref().filter(|_| facts.has_durable_nodes)?;
     let is_hidden = server.setting("appendfsync").is_none() && server.text("aof_enabled") == "1";
     let why = "`durable_nodes` is set, which requires `appendfsync always`.";
-    let fix = "check that its redis.conf contains `appendfsync always`";
+    let fix = "check that its configuration contains `appendfsync always`";
     let what = "has an unknown `appendfsync` setting";
     is_hidden.then(|| Problem::new("durability-unknown", Severity::Note, what, why, fix))
 }
@@ -293,12 +312,23 @@ fn clock_offset(node: &Node, facts: &Facts) -> Option<Problem> {
 
 fn old_version(node: &Node, _: &Facts) -> Option<Problem> {
     let server = node.server.as_ref()?;
-    let why = "quorlock is not tested with this version.";
+    let why = "The server lacks commands of Redis 6.2. Plain locks may work, but `quorlock jobs`, \
+               `quorlock history` and read locks with many readers fail.";
     let fix = "upgrade to Redis 6.2 or later, or Valkey (docs/maintenance.md)";
-    (server.version()? < MIN_VERSION).then(|| {
+    let is_recent = server.has_recent_options.or_else(|| Some(server.version()? >= MIN_VERSION))?;
+    (!is_recent).then(|| {
         Problem::new("version", Severity::Warning, "runs an unsupported version", why, fix)
             .with_detail(server.text("redis_version").to_owned())
     })
+}
+
+fn is_garnet(node: &Node, _: &Facts) -> Option<Problem> {
+    let version = node.server.as_ref()?.info.get("garnet_version")?;
+    let why = "Garnet runs scripts atomically only with `--lua-transaction-mode`, which is off by \
+               default and is not checked here. Without it, two clients can hold the same lock.";
+    let fix = "make sure that the server runs with `--lua --lua-transaction-mode`";
+    let problem = Problem::new("garnet", Severity::Warning, "runs Garnet", why, fix);
+    Some(problem.with_detail(version.clone()))
 }
 
 /// Reports a node that has replicas. They may belong to a Sentinel group or a managed service, so
@@ -310,7 +340,8 @@ fn has_replicas(node: &Node, _: &Facts) -> Option<Problem> {
                same lock. Sentinel and many managed services do not stop the old primary.";
     let fix = "keep the replicas, and use an address that always points to this server,\n\
                or use a `redis+sentinel://` URL (docs/deployment.md)";
-    (server.number("connected_slaves") > 0)
+    // A cluster member is accepted only with `quarantine=off`, whose note covers failovers.
+    (server.number("connected_slaves") > 0 && !server.is_cluster_member())
         .then(|| Problem::new("replicas", Severity::Note, "has replicas", why, fix))
 }
 
@@ -323,7 +354,9 @@ fn has_other_data(node: &Node, _: &Facts) -> Option<Problem> {
 }
 
 fn closes_idle_connections(node: &Node, _: &Facts) -> Option<Problem> {
-    let after = node.server.as_ref()?.setting("timeout").filter(|after| *after != "0")?;
+    // A subscribed connection is exempt from the timeout.
+    let server = node.server.as_ref().filter(|server| !server.is_subscribed)?;
+    let after = server.setting("timeout").filter(|after| *after != "0")?;
     let why = "A lock request that is made just as the connection closes has to wait for the \
                client to reconnect.";
     let risk = "Without a timeout, leaked connections accumulate until `maxclients` is reached.";

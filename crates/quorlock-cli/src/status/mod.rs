@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use futures::future::{join_all, try_join_all};
 use quorlock::seam::Cause;
-use quorlock::{Error, Holder, Holders, NodeErrorKind, Redlock, Resources};
+use quorlock::{Error, Holder, Holders, NodeErrorKind, NodeStatus, Redlock, Resources};
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -100,10 +100,14 @@ pub(crate) async fn show_nodes(
         .map(|(node, _)| timeout(redlock.time_limit(), refusal(redlock, node, cluster)));
     let quarantine = if cluster.waives_quarantine() { "off" } else { "on" };
     let mut granting = 0;
-    for ((node, node_status), refusal) in statuses.iter().zip(join_all(refusals).await) {
+    let nodes = statuses.iter().zip(cluster.access());
+    for (((node, node_status), access), refusal) in nodes.zip(join_all(refusals).await) {
         let why = match node_status {
             _ if node_status.may_grant() => {
                 refusal.unwrap_or_else(|_| Some(NodeErrorKind::NoAnswer.to_string()))
+            }
+            NodeStatus::Down(_) if access.address.to_string() != *node => {
+                Some(format!("{}; its address is {}", describe_status(node_status), access.address))
             }
             other => Some(describe_status(other)),
         };

@@ -200,7 +200,13 @@ fn server_scenarios() -> Vec<Scenario> {
             ..with_setup("CONFIG SET save '3600 1'\nBGSAVE", 1, &["cannot-save"])
         },
         with_setup("CONFIG SET maxclients 100", 1, &["clients"]),
-        Scenario { needs_config_get: true, ..with_setup("CONFIG SET timeout 60", 0, &["timeout"]) },
+        // The timeout applies only to a connection that is not subscribed, as with RESP2.
+        with_setup("CONFIG SET timeout 60", 0, &[]),
+        Scenario {
+            needs_config_get: true,
+            urls: |fixture| as_user(fixture, "?protocol=resp2"),
+            ..with_setup("CONFIG SET timeout 60", 0, &["timeout"])
+        },
         Scenario {
             setup: "EVAL 'for i = 1, 200 do redis.call(\"SET\", \"other\" .. i, \"\") end' 0",
             expected: (0, &["other-data"]),
@@ -355,4 +361,17 @@ async fn a_cluster_a_wrong_clock_and_a_slow_server_are_found() {
     // Like many managed services, embedded nodes do not support `CONFIG`.
     let expected = ["cluster", "slow", "clock", "one-host", "hidden"];
     assert_eq!((diagnosis.0, &*diagnosis.rules()), (1, &expected[..]), "{}", diagnosis.1);
+}
+
+#[tokio::test]
+async fn another_list_of_nodes_is_an_error_even_with_a_quorum() {
+    let fixture = Fixture::start(Backend::Embedded).await;
+    for (settings, code) in [("60000 a", 2), ("30000 a", 2), ("30000 a,b,c", 1)] {
+        let record = format!("1 run:id 0 {settings}");
+        fixture.0.node(0).command(&["SET", "quorlock:marker:", &record]).await.unwrap();
+        let diagnosis = fixture.diagnose(&fixture.addresses(), &[]).await;
+        assert_eq!((diagnosis.0, diagnosis.rules()[0]), (code, "mismatch"), "{}", diagnosis.1);
+        assert!(diagnosis.findings()[0]["fix"].to_string().contains("node_names"));
+        assert_eq!(diagnosis.1["granting"], 2);
+    }
 }

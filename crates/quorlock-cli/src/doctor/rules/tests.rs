@@ -30,6 +30,7 @@ fn node(number: usize) -> Node {
         status: Status::Grants,
         server: Some(Server { clock: Some(clock), ..Server::default() }),
         survey: None,
+        lock_error: None,
     }
 }
 
@@ -110,6 +111,7 @@ fn problems_in_the_output_of_info_are_reported() {
     for (fields, expected) in [
         (&[("redis_version", "6.0.16")][..], Some((Warning, "version"))),
         (&[("redis_version", "6.2.0")], None),
+        (&[("garnet_version", "1.0.0")], Some((Warning, "garnet"))),
         (&[("redis_version", "7.2.4"), ("valkey_version", "9.1.2")], None),
         (&[("maxmemory", "0"), ("maxmemory_policy", "allkeys-lru")], None),
         (&[("maxmemory", "9"), ("maxmemory_policy", "allkeys-lru")], Some((Error, "eviction"))),
@@ -490,4 +492,24 @@ fn commands_that_a_proxy_hides_are_a_note() {
     let findings = findings_after(|node| node.server = Some(server));
     assert_eq!(summarize(&findings), [(Note, "hidden")]);
     assert_eq!(findings[0].nodes[0].detail, "INFO, CONFIG unavailable");
+}
+
+#[test]
+fn the_commands_of_a_server_count_for_more_than_its_version() {
+    for (version, is_recent) in [("4.0.0", true), ("7.2.0", false)] {
+        let server = Server {
+            has_recent_options: Some(is_recent),
+            ..dedicated(&[("redis_version", version)])
+        };
+        assert_eq!(findings_after(|node| node.server = Some(server)).is_empty(), is_recent);
+    }
+}
+
+#[test]
+fn a_test_lock_that_misses_the_membership_record_suggests_a_hash_tag() {
+    for (kind, is_sharded) in [(NodeErrorKind::Forgot, true), (NoAnswer, false)] {
+        let findings = findings_after(|node| node.lock_error = Some(fault(kind, "")));
+        assert_eq!(summarize(&findings), [(Error, "lock")]);
+        assert_eq!(findings[0].problem.fix.contains("hash tag"), is_sharded);
+    }
 }

@@ -121,7 +121,7 @@ fn full_coverage_is_a_warning_if_a_shard_has_no_replica() {
         rules(&facts).pop().map(|(severity, _)| severity)
     };
     assert_eq!([report(Some("yes"), 0), report(Some("yes"), 1)], [Some(Note), Some(Warning)]);
-    assert_eq!([report(None, 0), report(None, 1)], [None, Some(Warning)]);
+    assert_eq!([report(None, 0), report(None, 1)], [None, Some(Note)]);
     assert_eq!(report(Some("no"), 1), None);
 }
 
