@@ -34,7 +34,13 @@ fn unusable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
     }
     let has_no_primary = node.survey.as_ref().is_some_and(|survey| survey.primary.is_none());
     if has_no_primary || fault.kind == NodeErrorKind::Unconfirmed {
-        return unconfirmed(&fault.message);
+        let mut problem = unconfirmed(&fault.message);
+        if node.access.address.is_cluster() && fault.cause == Some(Cause::TooFewWitnesses) {
+            let fix = "add members, or, if there is one shard and a lock may have two holders\n\
+                       after a failover, use the primary's own URL with `?quarantine=off`";
+            problem.fix = fix.into();
+        }
+        return problem;
     }
     if fault.kind == NodeErrorKind::ConfigMismatch {
         return from_cause(fault, node, facts);

@@ -113,6 +113,15 @@ fn members_of_a_cluster_are_left_alone() {
         let findings = report["findings"].as_array().unwrap();
         assert!(findings.iter().all(|finding| commands(finding).is_empty()), "{report}");
     }
+
+    // Two members are too few for a cluster's URL, so the advice must be the parameter.
+    let doctor = |url: &str| report(quorlock(url, &[]).env("QUORLOCK_PREFIX", "{locks}:"));
+    wait_until("the cluster is up", || primary.query::<()>(&["GET", "a"]).is_ok());
+    for url in [primary.url(), primary.url().replace("redis:", "redis+cluster:")] {
+        let report = doctor(&url);
+        assert!(report["findings"][0]["fix"].to_string().contains("?quarantine=off"), "{report}");
+    }
+    assert_eq!(doctor(&(primary.url() + "?quarantine=off"))["granting"], 1);
 }
 
 #[test]
