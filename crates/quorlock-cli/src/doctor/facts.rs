@@ -413,7 +413,7 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
     .await;
     server.has_completion_records = has_records;
     server.has_recent_options = has_options;
-    server.rejects_several_slots = reply.is_err_and(|fault| fault.details.contains("CROSSSLOT"));
+    server.rejects_several_slots = reply.is_err_and(|fault| fault.cause == Some(Cause::CrossSlot));
     Ok(server)
 }
 

@@ -289,7 +289,8 @@ fn unreachable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
             "renew its certificate (docs/servers.md), or correct this host's clock"
         }
         Some(Cause::CertificateUntrusted | Cause::NoTrustedRoots) => {
-            "set `tls_roots` to the CA certificate that signed the node's certificate"
+            "set `tls_roots` to the CA certificate that signed the node's certificate\n\
+             if the provider has none, `?skip_verify=true` accepts any certificate"
         }
         _ if node.access.address.is_cluster() => {
             "start the primary, or make it announce an address that clients can reach\n\
@@ -415,4 +416,14 @@ pub(crate) fn unencrypted_password(node: &Node, _: &Facts) -> Option<Problem> {
             let fix = "follow \"From plain connections to TLS\" in docs/servers.md";
             Problem::new("plain", Severity::Note, what, why, fix)
         })
+}
+
+pub(crate) fn unverified_certificate(node: &Node, _: &Facts) -> Option<Problem> {
+    let what = "is used without verifying its certificate";
+    let why = "Anyone who can intercept the traffic can pose as the server, learn the password and \
+               grant a lock twice.";
+    let fix = "if the provider publishes its CA certificate, set `tls_roots` to it,\n\
+               and remove `skip_verify`, `ssl_cert_reqs` or `#insecure` from the URL";
+    let problem = Problem::new("unverified", Severity::Warning, what, why, fix);
+    node.access.address.skips_verification().then_some(problem)
 }

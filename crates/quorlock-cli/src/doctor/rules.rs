@@ -12,7 +12,7 @@ use crate::doctor::{failovers, groups, test_locks, without_config};
 type Rule = fn(&Node, &Facts) -> Option<Problem>;
 
 /// All rules. Findings of equal severity are printed in this order.
-const RULES: [Rule; 41] = [
+const RULES: [Rule; 42] = [
     refusals::cannot_grant_locks,
     test_locks::failed,
     refusals::missing_permissions,
@@ -52,6 +52,7 @@ const RULES: [Rule; 41] = [
     refusals::missing_optional_permissions,
     refusals::without_password,
     refusals::unencrypted_password,
+    refusals::unverified_certificate,
     hides_persistence,
     hides_commands,
 ];

@@ -513,3 +513,10 @@ fn a_test_lock_that_misses_the_membership_record_suggests_a_hash_tag() {
         assert_eq!(findings[0].problem.fix.contains("hash tag"), is_sharded);
     }
 }
+
+#[test]
+fn an_unverified_certificate_is_a_warning() {
+    let unverified = address("rediss://10.0.0.1?skip_verify=true".to_owned());
+    let findings = findings_after(|node| node.access.address = unverified);
+    assert_eq!(summarize(&findings), [(Warning, "unverified")]);
+}
