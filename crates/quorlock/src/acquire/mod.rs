@@ -134,7 +134,8 @@ impl Client {
         let caller = self.caller(params, now);
         if duty == Duty::Yield {
             self.queues.note_claim(caller.queue, now);
-        } else {
+        } else if duty == Duty::Check || !self.nodes.list.iter().any(|node| node.can_store_queues())
+        {
             let retakes = Arc::clone(&self.nodes.retakes);
             let retaken = retaken.clone();
             check_for_waiters(&caller, move || retakes.note_waiter(&retaken, now));

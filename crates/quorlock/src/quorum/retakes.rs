@@ -15,10 +15,10 @@ use crate::runtime::{lock, opaque_debug};
 /// A request is a retake if it follows the release within this time. That includes an awaited
 /// release on a slow network.
 const RETAKE_WITHIN: Duration = Duration::from_millis(250);
-/// The time from the first retake of a lock to the first check, if the lock was held only briefly.
+/// The time from the first retake of a lock to the first check. After a hold of this length, the first
+/// retake already checks, because a call may have been waiting throughout the hold.
 const FIRST_CHECK_AFTER: Duration = Duration::from_secs(2);
-/// After a hold of this length, the first retake already checks, because a call may have been waiting
-/// throughout the hold.
+/// After a hold of this length, the first retake checks if no waiter can notify the handle.
 const LONG_HOLD: Duration = Duration::from_millis(100);
 /// The time between later checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,6 +34,8 @@ pub(crate) enum Duty {
     Nothing,
     /// Check for waiters in the background, and call [`Retakes::note_waiter`] if there are any.
     Check,
+    /// Like `Check`, but only if the handle cannot use the wait queue.
+    CheckWithoutQueue,
     /// Wait like any other call, because the last check found a waiter.
     Yield,
 }
@@ -81,8 +83,11 @@ impl Retakes {
         }
         let Some(streak) = state.streaks.get_mut(keys.as_slice()) else {
             state.streak(keys, now);
-            let was_long = at.saturating_duration_since(held_since) >= LONG_HOLD;
-            return if was_long { Duty::Check } else { Duty::Nothing };
+            return match at.saturating_duration_since(held_since) {
+                hold if hold >= FIRST_CHECK_AFTER => Duty::Check,
+                hold if hold >= LONG_HOLD => Duty::CheckWithoutQueue,
+                _ => Duty::Nothing,
+            };
         };
         if std::mem::take(&mut streak.has_waiter) {
             return Duty::Yield;
@@ -143,7 +148,11 @@ mod tests {
 
     #[test]
     fn the_first_retake_after_a_long_hold_checks() {
-        for (hold, duty) in [(LONG_HOLD - MS, Duty::Nothing), (LONG_HOLD, Duty::Check)] {
+        for (hold, duty) in [
+            (LONG_HOLD - MS, Duty::Nothing),
+            (LONG_HOLD, Duty::CheckWithoutQueue),
+            (FIRST_CHECK_AFTER, Duty::Check),
+        ] {
             let (retakes, start) = (Retakes::default(), SystemClock.now());
             retakes.note_release(&keys("a"), start, start + hold);
             assert_eq!(retakes.note_request(&keys("a"), start + hold), duty);
