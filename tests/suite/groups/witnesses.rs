@@ -215,7 +215,7 @@ async fn the_first_lock_after_an_idle_period_survives_silently_dropped_connectio
     world.change(0..3, |witness| witness.delay = 600_000 * MS);
     let call = tokio::spawn(redlock.try_lock("r").into_future());
     sleep(MS).await;
-    world.change(0..3, |witness| witness.delay = 0 * MS);
+    world.change(0..3, |witness| witness.delay = std::time::Duration::ZERO);
     let result = tokio::time::timeout(500 * MS, call).await.expect("the client should reconnect");
     assert!(result.unwrap().unwrap().is_some());
 }

@@ -37,15 +37,15 @@ async fn wait_with_opposite_latencies(size: usize) {
         rounds(&nodes) - before
     };
     let (handover, attempts) =
-        join(first_handover(guard, &waiters), attempts_after_the_release).await;
+        join(first_handover(guard, HOLD, &waiters), attempts_after_the_release).await;
     assert!(
         attempts > 0 && handover <= 4 * SECOND,
         "{size} nodes: {attempts} attempts, {handover:?}"
     );
 }
 
-async fn first_handover(guard: quorlock::Guard, waiters: &[Redlock]) -> Duration {
-    let released = Instant::now() + HOLD;
+async fn first_handover(guard: quorlock::Guard, hold: Duration, waiters: &[Redlock]) -> Duration {
+    let released = Instant::now() + hold;
     let calls = waiters.iter().map(|it| it.lock("r").run(async move { released.elapsed() }));
     let release = async {
         tokio::time::sleep_until(released).await;
@@ -86,7 +86,7 @@ async fn g10_waiters_that_are_each_first_on_one_of_three_healthy_nodes_take_a_fr
         sleep(120 * MS).await;
         drop(cut_off.lock("r").await);
     });
-    let handover = first_handover(guard, &waiters).await;
+    let handover = first_handover(guard, 3 * HOLD, &waiters).await;
     assert!(handover <= 4 * SECOND, "{handover:?}");
 }
 
