@@ -161,7 +161,10 @@ const TTL_ADVICE: &str = "Use a shorter TTL. The work can outlast it, because `q
 pub(crate) fn describe_input(error: &InvalidInput) -> String {
     match error {
         InvalidInput::TtlAboveMax { ttl, max_ttl } => {
-            format!("a TTL of {ttl:?} exceeds `max_ttl`, which is {max_ttl:?}. {TTL_ADVICE}")
+            format!(
+                "a TTL of {ttl:?} exceeds `max_ttl`, which is {max_ttl:?}. {TTL_ADVICE}. \
+                 Do not raise `max_ttl` for one job, because that blocks all other clients"
+            )
         }
         InvalidInput::TtlTooLong { ttl } => {
             format!("a TTL of {ttl:?} is too long: the maximum is 2^53 ms. {TTL_ADVICE}")

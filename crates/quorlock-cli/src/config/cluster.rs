@@ -8,7 +8,7 @@ use quorlock::tools::{Address, parse_addresses};
 use quorlock::{Builder, Error, InvalidInput, Redlock};
 use serde::{Deserialize, Serialize};
 
-use crate::config::lint::{LoginHint, credential_mistake, url_mistake};
+use crate::config::lint::{LoginHint, RaiseWarning, credential_mistake, url_mistake};
 use crate::config::login::{Login, Password};
 use crate::config::settings::{
     NODES, SENTINEL_PASSWORD, SERVER_PASSWORD, SETTINGS, SettingError, Settings, TLS_FILES,
@@ -182,8 +182,8 @@ impl Cluster {
 
     /// Returns the observer that [`builder`](Self::builder) installs. A caller that sets its own
     /// observer must include this one.
-    pub(crate) fn observer(&self) -> LoginHint {
-        LoginHint::new(self.login_hint.clone())
+    pub(crate) fn observer(&self) -> (LoginHint, RaiseWarning) {
+        (LoginHint::new(self.login_hint.clone()), RaiseWarning::new())
     }
 
     /// Returns a builder that is configured with these settings.

@@ -119,6 +119,28 @@ impl Observer for LoginHint {
     }
 }
 
+/// An observer that warns the first time that the settings raise the `max_ttl` of the nodes.
+pub(crate) struct RaiseWarning(Once);
+
+impl RaiseWarning {
+    pub(super) fn new() -> Self {
+        Self(Once::new())
+    }
+}
+
+impl Observer for RaiseWarning {
+    fn observe(&self, event: &Event) {
+        let Event::RaisingMaxTtl { from, to, .. } = event else { return };
+        self.0.call_once(|| {
+            say(format_args!(
+                "raising `max_ttl` from {from:?} to {to:?} for all clients of these nodes, which \
+                 can stop all locks for {to:?}. Long jobs do not need that. If it is a mistake, \
+                 stop this command and see \"Undo an accidental change\" in docs/maintenance.md"
+            ));
+        });
+    }
+}
+
 /// Returns whether `text` contains `${VAR}`, `$(VAR)`, `$VAR`, `%VAR%` or `{{ var }}`.
 ///
 /// A Redis hash tag (`{app}`), a JVM class name (`Outer$Inner`) and percent-encoded text do not

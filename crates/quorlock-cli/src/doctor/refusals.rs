@@ -172,7 +172,7 @@ const REQUIRE_PASSWORD: &str = "follow \"Require a password\" in docs/servers.md
 fn from_cause(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
     use NodeErrorKind::{Disconnected, Down, NoAnswer};
     match &fault.cause {
-        Some(Cause::PasswordRequired | Cause::WrongPassword) => failed_login(node),
+        Some(Cause::PasswordRequired | Cause::WrongPassword) => failed_login(fault, node),
         Some(Cause::KeyDenied) => {
             let problem = problem("rights", "denies access to the lock keys", NO_LOCKS, "");
             with_acl_fix(problem, node, &key_patterns(&facts.prefix))
@@ -253,13 +253,19 @@ fn from_cause(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
 
 const NO_LOCKS: &str = "Clients cannot acquire locks on this node.";
 
-fn failed_login(node: &Node) -> Problem {
+fn failed_login(fault: &Fault, node: &Node) -> Problem {
     let has_password = node.access.has_password;
     let what =
         if has_password { "rejected the username or password" } else { "requires a password" };
     let why = "A node does not count toward the quorum if the client cannot log in to it.";
     let fix = "check the `username` and `password_file` settings, or the node's URL";
-    problem("password", what, why, fix)
+    let problem = problem("password", what, why, fix);
+    // The library explains a URL that has a user but no password.
+    if fault.message.contains(":PASSWORD@") {
+        problem.with_detail(fault.message.clone())
+    } else {
+        problem
+    }
 }
 
 fn command_denied() -> Problem {

@@ -1,4 +1,4 @@
-//! Warns about servers that can give a job's lock to a second client, and about a change of `max_ttl`.
+//! Warns about servers that can give a job's lock to a second client.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -19,13 +19,6 @@ impl Observer for Warnings {
             }
             Event::OldClusterMember { node, version, .. } => {
                 format!("{node} has members that run {version}, which can undo a failover")
-            }
-            Event::RaisingMaxTtl { from, to, .. } => {
-                return self.say_once(format!(
-                    "raising `max_ttl` from {from:?} to {to:?} for all clients of these nodes, which \
-                     can stop all locks for {to:?}. Long jobs do not need that. If it is a mistake, \
-                     stop this command and see \"Undo an accidental change\" in docs/maintenance.md"
-                ));
             }
             _ => return,
         };

@@ -4,8 +4,8 @@ use std::fmt;
 use std::time::Duration;
 
 /// Advice that is appended to errors about a TTL that is too long.
-const RENEWAL_HINT: &str =
-    "Locks are renewed automatically, so long-running work does not need a long TTL";
+const RENEWAL_HINT: &str = "Locks are renewed automatically, so long-running work does not need a long TTL, and a \
+     higher `max_ttl` would lengthen the outage after every restart of the nodes";
 
 /// An invalid setting, node URL or resource name. Nothing was sent to any node.
 ///
