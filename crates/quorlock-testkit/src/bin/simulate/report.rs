@@ -25,14 +25,14 @@ const COMMON: [&str; 66] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
-    "change of address",
-    "change of nodes",
     "acquire granted",
     "acquire held",
     "acquire no quorum",
     "acquire quarantined",
     "any_of granted",
     "burst of locks",
+    "change of address",
+    "change of nodes",
     "downgrade lost",
     "downgrade ok",
     "extend canceled",
@@ -112,7 +112,9 @@ const BEYOND: &str = "clock anomaly";
 
 /// Returns whether only an episode can have this outcome.
 fn is_from_an_episode(outcome: &str) -> bool {
-    ["fairness ", "progress ", "group: "].iter().any(|prefix| outcome.starts_with(prefix))
+    ["change of ", "fairness ", "progress ", "group: "]
+        .iter()
+        .any(|prefix| outcome.starts_with(prefix))
 }
 
 /// The totals for the seeds that have finished so far.
