@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{MAX_TTL, MS, pipes};
 use crate::waiting::notifications::rounds;
-use crate::waiting::progress::{client, cut, home};
+use crate::waiting::progress::{client, clients, cut, home};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOLD: Duration = Duration::from_millis(150);
@@ -69,25 +69,26 @@ async fn g10_waiters_that_are_each_first_on_one_of_three_healthy_nodes_take_a_fr
     let home = home(&nodes).await;
     let (holder, _) = client(&nodes, Duration::ZERO).await;
     let guard = holder.lock("r").await.unwrap();
-    let mut waiters = Vec::new();
-    for near in &nodes {
-        let (redlock, net) = client(&nodes, Duration::ZERO).await;
-        // The handle measures the round trip before the network becomes slow.
-        nodes.iter().for_each(|node| net.relay(&node.name()).slow(MS));
-        drop(redlock.lock("other").await.unwrap());
-        nodes.iter().for_each(|node| net.relay(&node.name()).slow(40 * MS));
-        net.relay(&near.name()).slow(Duration::ZERO);
-        waiters.push(redlock);
-    }
-    // A later call that cannot reach the home node keeps the queue spread.
+    let waiters = clients(3, &nodes, Duration::ZERO).await;
     let (cut_off, net) = client(&nodes, Duration::ZERO).await;
     cut(&net, &nodes[home]);
-    tokio::spawn(async move {
-        sleep(120 * MS).await;
-        drop(cut_off.lock("r").await);
-    });
-    let handover = first_handover(guard, 3 * HOLD, &waiters).await;
-    assert!(handover <= 4 * SECOND, "{handover:?}");
+    let dispute = async {
+        // A later call that cannot reach the home node keeps the queue spread.
+        sleep(SECOND).await;
+        tokio::spawn(async move { drop(cut_off.lock("r").await) });
+        sleep(2 * SECOND).await;
+        // Each node ranks another waiter first, by more than any tolerance.
+        let promote = "local entry = redis.call('ZRANGE', KEYS[1], ARGV[1], ARGV[1])[1] \
+                       return redis.call('ZADD', KEYS[1], '1', entry)";
+        for (rank, node) in nodes.iter().enumerate() {
+            let queue = node.keys().into_iter().find(|key| key.ends_with(":waiters")).unwrap();
+            let command = ["EVAL", promote, "1", &queue, &rank.to_string()];
+            let reply = node.run(&command);
+            assert_eq!(reply.int(), Some(0), "{reply:?}, with the keys {:?}", node.keys());
+        }
+    };
+    let (handover, ()) = join(first_handover(guard, 5 * SECOND, &waiters), dispute).await;
+    assert!(handover <= 2 * SECOND, "{handover:?}");
 }
 
 /// Returns a node, and two handles with the default TTL and request timeout.

@@ -307,7 +307,8 @@ mod tests {
             (
                 "1 run:id 5 60000 127.0.0.1:7001/0,b:1/0",
                 "this client lists localhost:7001/0 instead of 127.0.0.1:7001/0: \
-                 give all clients the same URLs or `node_names`",
+                 give all clients the same URLs or `node_names` (if these are the same servers, \
+                 set `node_names` to `127.0.0.1:7001/0,b:1/0`)",
             ),
             (
                 "1 run:id 5 60000 b:1/0",

@@ -157,6 +157,15 @@ fn raising_max_ttl_prints_a_warning_and_can_be_undone() {
 }
 
 #[test]
+fn hold_also_warns_when_it_raises_max_ttl() {
+    let Some(server) = Server::start("") else { return };
+    assert!(cli(&server.url(), &["run", "job", "--", "true"]).status().unwrap().success());
+    let mut hold = cli(&server.url(), &["hold", "--wait", "5s", "job"]);
+    hold.env("QUORLOCK_MAX_TTL", "3h");
+    wait_until("the change begins", || text(&hold.output().unwrap()).contains("raising `max_ttl`"));
+}
+
+#[test]
 fn status_shows_the_time_that_remains_in_a_change_of_max_ttl() {
     let Some(server) = Server::start("") else { return };
     server.run(&["SET", "quorlock:marker:", "1 a:b 01 600000 node", "PX", "699000"]);
