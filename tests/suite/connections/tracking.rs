@@ -88,7 +88,8 @@ async fn a_client_that_cannot_use_notifications_or_is_refused_tracks_nothing() {
     let before = entries(node).await;
     connect_briefly(&cluster, on([format!("{}/?protocol=resp2", node.url())]), 0).await;
     assert_eq!(entries(node).await, before, "RESP2");
-    connect_briefly(&cluster, patient(&cluster).node_names(["another"]), 0).await;
+    let longer_list = [node.url(), "unix:///nonexistent/redis.sock".to_owned()];
+    connect_briefly(&cluster, on(longer_list), 0).await;
     assert_eq!(entries(node).await, before, "a different node list");
     // Port 0 cannot be connected to, so the node stays a replica without data from a primary.
     command(node, &["REPLICAOF", "127.0.0.1", "0"]).await;
