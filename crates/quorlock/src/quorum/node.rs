@@ -151,6 +151,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Returns the server's reply to `TIME`. A proxy that cannot route that command is asked for the
     /// time of the server that has `key`.
+    #[cfg(feature = "schedule")]
     fn time(&self, _key: &str) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
         self.raw_command(&["TIME"])
     }

@@ -317,6 +317,7 @@ impl Node for RedisNode {
         Box::pin(async move { inquirer.raw_command(command).await })
     }
 
+    #[cfg(feature = "schedule")]
     fn time(&self, key: &str) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
         let inquirer = Arc::clone(&self.inquirer);
         let key = key.to_owned();

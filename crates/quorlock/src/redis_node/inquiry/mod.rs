@@ -20,8 +20,12 @@ use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::outbox::MAX_IN_FLIGHT;
 use crate::redis_node::protocol::holders::{self, holders_in};
 use crate::redis_node::protocol::reply::{failure, unexpected};
+#[cfg(feature = "schedule")]
 use crate::redis_node::protocol::scripts;
-use crate::redis_node::protocol::values::{flatten, words};
+use crate::redis_node::protocol::values::flatten;
+#[cfg(feature = "schedule")]
+use crate::redis_node::protocol::values::words;
+#[cfg(feature = "schedule")]
 use crate::redis_node::wire::login::Handshake;
 use crate::resources::Name;
 use crate::runtime::clock::Spawner;
@@ -47,6 +51,7 @@ impl Inquirer {
     }
 
     /// Returns the reply to `TIME`. Behind a proxy, the command runs in a script that names `key`.
+    #[cfg(feature = "schedule")]
     pub(crate) async fn time(&self, key: &str) -> Result<Vec<String>, Failure> {
         let (connection, _) = self.node.connection()?;
         // twemproxy would hang up, and drop the replies to all other requests in flight.

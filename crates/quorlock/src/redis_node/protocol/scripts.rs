@@ -58,6 +58,7 @@ pub const JOIN: &str = lua!("join");
 /// `EVAL` instead of being preloaded.
 pub const BOOTSTRAP: &str = lua!("bootstrap");
 /// Reads the server's clock through a proxy. This script is sent with `EVAL`.
+#[cfg(feature = "schedule")]
 pub(crate) const TIME: &str = lua!("time");
 
 // The scripts for the history of jobs are sent with `EVAL`. A write must precede the lock's
