@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::{fmt, io};
 
-use quorlock::seam::{BuilderMethod, Cause, failure_of, suggested_method};
+use quorlock::seam::cli::{BuilderMethod, Cause, failure_of, suggested_method};
 use quorlock::{Error, InvalidInput, NodeError, NodeErrorKind, NodeStatus};
 
 use crate::print::say;

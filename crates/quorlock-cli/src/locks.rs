@@ -10,7 +10,7 @@ use anstyle::Style;
 use clap::Args;
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
-use quorlock::seam::{MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX};
+use quorlock::seam::cli::{MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX};
 use quorlock::tools::MEMBERSHIP_KEY_PREFIX;
 use quorlock::{Holder, Holders, NodeError, Redlock, Resources};
 use serde_json::json;

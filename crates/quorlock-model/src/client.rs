@@ -1,6 +1,6 @@
 //! Models how a client acquires, renews and releases a lock.
 //!
-//! The acquisition steps correspond to `crates/quorlock/src/acquire/round.rs`. Throughout this
+//! The acquisition steps correspond to `crates/quorlock/src/lock/algorithm.rs`. Throughout this
 //! module, `a` is the index of an attempt and `n` is the index of a node.
 
 use crate::action::{Client, Message, NodeSet};

@@ -4,11 +4,11 @@
 #[cfg(feature = "blocking")]
 use crate::blocking;
 use crate::error::{Error, NodeError};
-use crate::guard::Guard;
-use crate::guard::kinds::Fenced;
-use crate::lease::Lease;
-use crate::redlock::Redlock;
-use crate::release_report::ReleaseReport;
+use crate::handle::Redlock;
+use crate::lock::guard::Guard;
+use crate::lock::guard::kinds::Fenced;
+use crate::lock::lease::Lease;
+use crate::lock::release::ReleaseReport;
 
 impl Redlock {
     #[doc(hidden)]

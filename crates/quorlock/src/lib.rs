@@ -218,95 +218,63 @@
     )
 )]
 
-// This is the path of an uncontended lock through the source, from the call to the socket:
-//
-// 1. `redlock.rs`: `Redlock::lock` creates a request.
-// 2. `request.rs`: awaiting the request validates its options (`request/options.rs`).
-// 3. `acquire/mod.rs`: `Client::lock` makes an attempt. If the attempt fails, it waits (`wait/`)
-//    and tries again.
-// 4. `acquire/attempt.rs`: the attempt generates a lock value and starts a round.
-// 5. `acquire/round.rs`: `acquire` implements the published algorithm. It builds one `NodeRequest`.
-// 6. `quorum/mod.rs`: `Nodes::ask` passes that request to every node.
-// 7. `redis_node/mod.rs`: `RedisNode::ask` starts the connection if necessary.
-// 8. `redis_node/core/exchange.rs`: `submit` forwards the request if the node may grant new locks.
-// 9. `redis_node/wire/pipeline/mod.rs`: `Pipeline::push` queues the request and wakes the writing
-//    task.
-// 10. `redis_node/wire/pipeline/batch.rs`: `SendQueue` holds the command, `SET name VALUE NX PX
-// 10000`,
-//     as `redis_node/protocol/command.rs` has encoded it.
-//
-// The replies travel back as follows. `drive` in `redis_node/connect/task.rs` reads the bytes, and
-// `redis_node/protocol/reply.rs` decodes each `Reply`. Step 8 puts the reply into the `Inbox`
-// (`quorum/node.rs`), and step 5 counts it as a vote. If a quorum grants the lock in time, `hold/`
-// takes over the lease and the caller receives a guard. Otherwise, or if the future is dropped,
-// step 5 rolls the attempt back by deleting its keys.
+// `lock/` is the algorithm, `handle/` is what users call, and `job/` is built on top of them. Start
+// with `lock/algorithm.rs`.
 //
 // Comments refer to the guarantees (G1 to G10) and assumptions (A1 to A8) in `docs/guarantees.md`,
 // and to the hazards (H1, H2 and so on) in `docs/internals/how-it-works.md`.
 
-mod acquire;
 #[cfg(feature = "blocking")]
 pub mod blocking;
-mod builder;
-mod client;
 mod deprecated;
 mod error;
-mod guard;
-mod history;
-mod hold;
+mod handle;
 mod holders;
 mod in_memory;
-mod lease;
-mod node_status;
+mod job;
+mod leader;
+mod lock;
 mod observe;
 mod quorum;
 mod redis_node;
-mod redlock;
-mod release_report;
-mod request;
 mod resources;
-mod retry;
 mod runtime;
-#[cfg(feature = "schedule")]
-mod schedule;
-#[cfg(test)]
-mod scripted;
-mod settings;
-mod shutdown;
-mod wait;
-mod work;
+#[doc(hidden)]
+pub mod seam;
 
-pub use crate::builder::Builder;
 #[cfg(feature = "schedule")]
 pub use crate::error::MissCause;
 pub use crate::error::invalid_input::InvalidInput;
 pub use crate::error::{Error, LostReason, NodeError, NodeErrorKind};
-pub use crate::guard::kinds::{Fenced, ReadGuard};
-pub use crate::guard::{Guard, Lost};
+pub use crate::handle::Redlock;
+pub use crate::handle::builder::Builder;
+pub use crate::handle::request::{
+    LockRequest, ReadRequest, Request, TryLockRequest, TryReadRequest,
+};
 pub use crate::holders::{Holder, Holders};
 pub use crate::in_memory::InMemory;
-pub use crate::lease::Lease;
-pub use crate::node_status::NodeStatus;
+pub use crate::job::completion::Success;
+#[cfg(feature = "schedule")]
+pub use crate::job::schedule::scheduled_job::{JobAttempt, ScheduledJob};
+pub use crate::lock::guard::kinds::{Fenced, ReadGuard};
+pub use crate::lock::guard::{Guard, Lost};
+pub use crate::lock::lease::Lease;
+pub use crate::lock::release::{NodeRelease, ReleaseReport};
 #[cfg(feature = "metrics")]
 pub use crate::observe::metrics::MetricsObserver;
 #[cfg(feature = "tracing")]
 pub use crate::observe::tracing::TracingObserver;
 pub use crate::observe::{Event, Observer};
-pub use crate::quorum::completion::Success;
 pub use crate::quorum::fencing::FencingToken;
-pub use crate::redlock::Redlock;
-pub use crate::release_report::{NodeRelease, ReleaseReport};
-pub use crate::request::{LockRequest, ReadRequest, Request, TryLockRequest, TryReadRequest};
+pub use crate::quorum::node_status::NodeStatus;
+pub use crate::quorum::retry::Retry;
 pub use crate::resources::Resources;
-pub use crate::retry::Retry;
-#[cfg(feature = "schedule")]
-pub use crate::schedule::job::{JobAttempt, ScheduledJob};
 // A re-export, because a type alias would break `use Standing::Voting`.
+pub use crate::job::attempt::JobOutcome;
+pub use crate::leader::Term;
 #[doc(hidden)]
 #[deprecated(note = "renamed to `NodeStatus`")]
-pub use crate::node_status::NodeStatus as Standing;
-pub use crate::work::Term;
-pub use crate::work::outcome::JobOutcome;
+pub use crate::quorum::node_status::NodeStatus as Standing;
 
 // The next two modules render pages of the manual. Markdown uses the first definition of a link, so
 // the definitions here replace the pages' links to files, which rustdoc cannot follow.
@@ -401,53 +369,4 @@ mod manual {
     mod reference {}
     #[doc = include_str!("../docs/servers.md")]
     mod servers {}
-}
-
-/// Hooks with which the test kit replaces the clock, the connections and the nodes, and internals
-/// that the CLI needs. This module is not covered by the compatibility policy.
-#[doc(hidden)]
-pub mod seam {
-    pub use crate::error::invalid_input::EXAMPLE_PREFIX;
-    pub use crate::error::invalid_input::{MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX};
-    pub use crate::error::{Cause, Failure, failure_of, join_failures};
-    pub use crate::guard::kinds::guard_of;
-    pub use crate::guard::token_of;
-    pub use crate::quorum::message::{Access, Fence, Reply, Verb};
-    pub use crate::quorum::queue::{Claimant, Order, QueueState, Rank, Report, Waiting};
-    pub use crate::redis_node::protocol::scripts as text;
-    pub use crate::redis_node::{
-        Abort, BuilderMethod, Connector, GroupSurvey, MIN_WITNESSES, Server, Wire, WitnessSurvey,
-        WitnessView, connections, suggested_method,
-    };
-    pub use crate::resources::{MEMBERSHIP_KEY_PREFIX, Name};
-    pub use crate::runtime::clock::{Clock, Spawner};
-    pub use crate::settings::{DEFAULT_MAX_TTL, DEFAULT_TTL};
-
-    /// The history of jobs, which the CLI reads and writes.
-    pub mod history {
-        pub use crate::history::entry::{Attempt, Ending, MAX_PLAN_BYTES, Plan};
-        pub use crate::history::merge::{Attempts, RESERVED_ATTEMPTS};
-        pub use crate::history::{
-            History, MAX_ATTEMPTS, MAX_JOBS, MAX_UNSCHEDULED_JOBS, Recording, Replies,
-        };
-        pub use crate::quorum::completion::RECORD_TTL;
-        pub use crate::resources::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
-    }
-
-    /// The rules for schedules, which the CLI shares with the library.
-    #[cfg(feature = "schedule")]
-    pub mod schedule {
-        pub use crate::schedule::clock_check::check_clock;
-        pub use crate::schedule::record::Completion;
-        pub use crate::schedule::runs::{DATE_RECORD_DAYS, MAX_EARLY, Run, Schedule, Start};
-        pub use crate::schedule::syntax::Expression;
-        pub use crate::schedule::zone::{named_zone, restore_zone};
-    }
-
-    /// Entry points for fuzzing the parsers of replies, URLs and names.
-    pub mod fuzz {
-        pub use crate::redis_node::fuzz::{
-            Read, Way, first_answer, keys, nodes, replies, replies_to_readers, witness_answers,
-        };
-    }
 }

@@ -8,8 +8,8 @@ use quorlock::{Error, LostReason, NodeErrorKind, Redlock};
 use quorlock_testkit::Cluster;
 
 use crate::support::{
-    BOUND, Events, MINUTE, TTL, assert_no_residue, cluster, eventually, gray_code, has, holders,
-    node_name, occupy, on, owners, patient, pattern, pipes,
+    BOUND, Events, MINUTE, TTL, assert_no_residue, builder_for, cluster, eventually, gray_code,
+    has, holders, node_name, occupy, owners, patient, pattern, pipes,
 };
 
 /// Returns five nodes, a handle for them, and the handle's events.
@@ -26,7 +26,7 @@ async fn setup() -> (Cluster, Redlock, Events) {
 /// Returns a handle that uses only the given range of nodes.
 fn client(cluster: &Cluster, nodes: Range<usize>) -> Redlock {
     let urls = cluster.urls()[nodes].to_vec();
-    let builder = on(urls).without_quarantine().ttl(MINUTE).time_limit(BOUND);
+    let builder = builder_for(urls).without_quarantine().ttl(MINUTE).time_limit(BOUND);
     builder.build().expect("the settings are valid")
 }
 
@@ -208,7 +208,7 @@ async fn g1_two_clients_take_turns_on_an_even_number_of_nodes() {
 async fn a_single_node_is_its_own_quorum() {
     let (cluster, events) = (cluster(5).await, Events::default());
     let urls = cluster.urls().into_iter().take(1);
-    let redlock = on(urls).without_quarantine().time_limit(BOUND).observer(events.clone());
+    let redlock = builder_for(urls).without_quarantine().time_limit(BOUND).observer(events.clone());
     let redlock = redlock.build().unwrap();
     let guard = redlock.lock("invoice:42").await.unwrap();
     assert!(redlock.try_lock("invoice:42").await.unwrap().is_none());

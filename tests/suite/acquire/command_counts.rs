@@ -4,8 +4,8 @@
 //! otherwise.
 
 use crate::support::{
-    BOUND, MINUTE, assert_no_residue, builder, cluster, connected, delete, eventually, occupy, on,
-    owners, patient, pipes, plaintext_cluster, proxied, redlock_as, set_user,
+    BOUND, MINUTE, assert_no_residue, builder, builder_for, cluster, connected, delete, eventually,
+    occupy, owners, patient, pipes, plaintext_cluster, proxied, redlock_as, set_user,
 };
 use quorlock::{Builder, NodeRelease, Redlock, ReleaseReport};
 use quorlock_testkit::{Backend, Cluster, Node, skip};
@@ -214,7 +214,7 @@ async fn handles(builder: impl Fn() -> Builder) -> [Redlock; 2] {
 #[tokio::test]
 async fn a_cycle_costs_two_commands_per_node_with_or_without_quarantine() {
     let cluster = proxied(5).await;
-    let handles = handles(|| on(cluster.urls())).await;
+    let handles = handles(|| builder_for(cluster.urls())).await;
     let quiet = || (0..5).all(|index| cluster.proxy(index).unanswered() == 0);
     let sent = || (0..5).map(|index| cluster.proxy(index).requests()).sum::<u64>();
     for redlock in &handles {
@@ -260,7 +260,7 @@ async fn medians(handles: &[Redlock; 2]) -> [Duration; 3] {
 #[tokio::test]
 async fn the_quarantine_check_adds_no_round_trip_to_an_acquire() {
     let cluster = cluster(5).await;
-    let handles = handles(|| on(cluster.urls())).await;
+    let handles = handles(|| builder_for(cluster.urls())).await;
     // The threshold is loose because timing is noisy. It only has to catch an extra round trip.
     let mut best = f64::INFINITY;
     for _ in 0..3 {

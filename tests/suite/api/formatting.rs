@@ -1,7 +1,7 @@
 //! Tests that `Debug` and `Display` output identifies a value, and never contains a lock value or a
 //! password.
 
-use quorlock::seam::{guard_of, token_of};
+use quorlock::seam::{guard_of, lock_value_of};
 use quorlock::{InMemory, Lease, Redlock};
 use quorlock_testkit::embedded::EmbeddedNode;
 
@@ -21,22 +21,26 @@ async fn guards_and_leases_show_their_resource_but_not_their_lock_value() {
     let redlock = store.redlock();
     let reading = redlock.read("report").await.unwrap();
     let output = format!("{reading:?}");
-    assert_shows(&output, &["ReadGuard", "report", "valid_for"], &token_of(&guard_of(reading)));
+    assert_shows(
+        &output,
+        &["ReadGuard", "report", "valid_for"],
+        &lock_value_of(&guard_of(reading)),
+    );
 
     let guard = redlock.lock("invoice").fenced().await.unwrap();
-    let (value, token) = (token_of(&guard), format!("{:?}", guard.fencing_token()));
+    let (value, token) = (lock_value_of(&guard), format!("{:?}", guard.fencing_token()));
     assert_shows(&format!("{guard:?}"), &["Fenced", "invoice", &token], &value);
     assert_shows(&format!("{store:?} {redlock:?}"), &["is_down: false", "Redlock"], &value);
     let lease = Lease::from(guard.into_lease().unwrap());
     assert_shows(&format!("{lease:?}"), &["invoice"], &value);
-    assert_eq!(token_of(&redlock.resume_lease(&lease).await.unwrap()), value);
+    assert_eq!(lock_value_of(&redlock.resume_lease(&lease).await.unwrap()), value);
 }
 
 #[test]
 fn a_blocking_guard_shows_its_resource_but_not_its_lock_value() {
     let redlock = InMemory::new().builder().build_blocking().unwrap();
     let guard = redlock.lock("invoice").acquire().unwrap();
-    assert_shows(&format!("{guard:?}"), &["Guard", "invoice"], &token_of(&guard));
+    assert_shows(&format!("{guard:?}"), &["Guard", "invoice"], &lock_value_of(&guard));
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,11 +3,11 @@
 use std::future::pending;
 use std::time::Duration;
 
-use quorlock::seam::history::{Ending, MAX_ATTEMPTS, MAX_UNSCHEDULED_JOBS, Plan};
+use quorlock::seam::cli::history::{Ending, MAX_ATTEMPTS, MAX_UNSCHEDULED_JOBS, Plan};
 use quorlock::{Error, InvalidInput, JobOutcome, Redlock, Resources};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{BOUND, MINUTE, cluster, on, pipes};
+use crate::support::{BOUND, MINUTE, builder_for, cluster, pipes};
 
 async fn run(redlock: &Redlock, run: &str, output: Result<(), ()>) {
     let outcome = redlock.lock("a").with_history().run_job(run, async { output }).await;
@@ -42,10 +42,10 @@ async fn every_outcome_of_a_job_is_recorded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blocking_job_is_recorded_on_servers() {
     let cluster = cluster(3).await;
-    let redlock = on(cluster.urls()).build_blocking().unwrap();
+    let redlock = builder_for(cluster.urls()).build_blocking().unwrap();
     let job = move || redlock.try_lock("a").with_history().run_job("1", |_| Err::<(), _>(3));
     assert_eq!(tokio::task::spawn_blocking(job).await.unwrap().unwrap(), JobOutcome::Failed(3));
-    let reader = on(cluster.urls()).build().unwrap();
+    let reader = builder_for(cluster.urls()).build().unwrap();
     reader.connect().await.unwrap();
     assert_eq!(endings(&reader).await, [Some(Ending::Failed(None))]);
     assert!(reader.history().names().await.value.iter().eq(["a"]));

@@ -2,8 +2,8 @@
 //! credentials are requested again for each login.
 
 use crate::support::{
-    BOUND, Events, MAX_TTL, TTL, connected, eventually, lists_failure, node_name, on, open_cluster,
-    pipes,
+    BOUND, Events, MAX_TTL, TTL, builder_for, connected, eventually, lists_failure, node_name,
+    open_cluster, pipes,
 };
 use quorlock::{Error, NodeErrorKind, Redlock};
 use quorlock_testkit::Cluster;
@@ -25,7 +25,7 @@ async fn g8_no_message_debug_output_or_event_reveals_a_password_or_a_lock_value(
     let cluster = cluster_with_password().await;
     let mut output = Output::default();
     let events = Events::default();
-    let builder = on(urls(&cluster, PASSWORD_IN_URL)).ttl(TTL).observer(events.clone());
+    let builder = builder_for(urls(&cluster, PASSWORD_IN_URL)).ttl(TTL).observer(events.clone());
     output.debug(&builder);
     let redlock = builder.build().unwrap();
     output.debug(&redlock);

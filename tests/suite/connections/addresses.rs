@@ -10,8 +10,8 @@ use quorlock_testkit::{Backend, Cluster, Node, USER, skip};
 use crate::faults::processes::OtherProcess;
 use crate::support::intermediaries::Forwarder;
 use crate::support::{
-    MINUTE, assert_no_residue, by, cluster, connected, eventually, holders, node_names, on,
-    open_cluster, patient, plaintext_cluster,
+    MINUTE, assert_no_residue, builder_for, builder_via, cluster, connected, eventually, holders,
+    node_names, open_cluster, patient, plaintext_cluster,
 };
 
 async fn query(node: &Node, command: &[&str]) -> String {
@@ -22,7 +22,7 @@ async fn query(node: &Node, command: &[&str]) -> String {
 /// Acquires, extends and releases a lock through `urls`, and asserts that no node was reported as
 /// down.
 async fn assert_locks(cluster: &Cluster, urls: Vec<String>) {
-    let (redlock, events) = connected(by(cluster, urls).ttl(MINUTE), cluster.len()).await;
+    let (redlock, events) = connected(builder_via(cluster, urls).ttl(MINUTE), cluster.len()).await;
     let guard = redlock.lock(["a", "b"]).await.expect("the lock should be free");
     guard.extend().await.expect("the lock should still be held");
     assert!(guard.release().await.expect("the lock should still be held").deleted() >= 2);
@@ -87,14 +87,14 @@ async fn locks_in_different_databases_are_independent() {
         }
     }
     let urls = |number: u8| cluster.urls().into_iter().map(move |url| format!("{url}/{number}"));
-    let database_3 = on(urls(3)).ttl(MINUTE);
+    let database_3 = builder_for(urls(3)).ttl(MINUTE);
     database_3.build().unwrap().bootstrap().await.unwrap();
-    let (database_3, _) = connected(on(urls(3)).ttl(MINUTE), 3).await;
+    let (database_3, _) = connected(builder_for(urls(3)).ttl(MINUTE), 3).await;
     let guard = database_3.lock("a").await.unwrap();
     assert_eq!(holders(&cluster, "a").await, "000", "database 0 should not have the key");
     assert!(database_3.try_lock("a").await.unwrap().is_none());
     let as_parameter = cluster.urls().into_iter().map(|url| format!("{url}?db=3&socket_timeout=5"));
-    let by_parameter = on(as_parameter).ttl(MINUTE).build().unwrap();
+    let by_parameter = builder_for(as_parameter).ttl(MINUTE).build().unwrap();
     assert!(by_parameter.try_lock("a").await.unwrap().is_none(), "`?db=3` should equal `/3`");
     let (database_0, _) = connected(patient(&cluster), 3).await;
     database_0.try_lock("a").await.unwrap().expect("should be free").release().await.unwrap();
@@ -123,7 +123,7 @@ async fn a_user_without_a_password_can_log_in() {
         node.command(&guest).await.expect("the server should support ACL users");
     }
     let urls = cluster.urls().into_iter().map(|url| url.replace("://", "://guest@"));
-    let (_redlock, _) = connected(on(urls), 3).await;
+    let (_redlock, _) = connected(builder_for(urls), 3).await;
     for node in cluster.nodes() {
         let list = query(node, &["CLIENT", "LIST"]).await;
         let ours = list.lines().find(|line| line.contains("name=quorlock:")).expect(&list);
@@ -145,7 +145,7 @@ async fn spelling_a_node_differently_reports_both_spellings_and_the_fix() {
     };
     let urls =
         cluster.urls().into_iter().zip(&names).map(|(url, name)| with_integer_host(&url, name));
-    let refused = on(urls).build().unwrap().try_lock("b").await.unwrap_err().to_string();
+    let refused = builder_for(urls).build().unwrap().try_lock("b").await.unwrap_err().to_string();
     for name in &names {
         assert!(refused.contains(name), "{refused}");
         assert!(refused.contains(&with_integer_host(name, name)), "{refused}");

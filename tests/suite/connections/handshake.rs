@@ -3,7 +3,7 @@
 
 use crate::support::fake_node::{Behavior, FakeNode, PASSWORD, Scope, Verb};
 use crate::support::{
-    BOUND, Events, MAX_TTL, MINUTE, MS, TTL, all_vote, by, cluster, connected, eventually,
+    BOUND, Events, MAX_TTL, MINUTE, MS, TTL, all_vote, builder_via, cluster, connected, eventually,
     node_names, patient, pipes, plaintext_cluster, proxied, redlock,
 };
 use quorlock::{Error, Event, LostReason, NodeErrorKind, NodeStatus, Redlock};
@@ -337,7 +337,7 @@ fn a_lock_survives_reconnects_while_dns_lookups_are_blocked() {
     runtime.block_on(async {
         let cluster = proxied(5).await;
         let urls = cluster.urls().into_iter().map(|url| url.replace("127.0.0.1", "localhost"));
-        let (redlock, _) = connected(by(&cluster, urls).ttl(TTL), 5).await;
+        let (redlock, _) = connected(builder_via(&cluster, urls).ttl(TTL), 5).await;
         let guard = redlock.lock("a").await.unwrap();
         let (unblock, unblocked) = std::sync::mpsc::channel::<()>();
         let busy = spawn_blocking(move || unblocked.recv().is_err());

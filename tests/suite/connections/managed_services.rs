@@ -16,11 +16,15 @@ use redis::Script;
 use crate::support::intermediaries::Forwarder;
 use crate::support::intermediaries::{Action, Interceptor, intercept_last};
 use crate::support::{
-    BOUND, Events, MAX_TTL, MINUTE, assert_no_residue, by, eventually, plaintext_cluster,
+    BOUND, Events, MAX_TTL, MINUTE, assert_no_residue, builder_via, eventually, plaintext_cluster,
 };
 
 fn handle_via(cluster: &Cluster, urls: Vec<String>) -> Redlock {
-    by(cluster, urls).ttl(MINUTE).time_limit(BOUND).build().expect("the settings should be valid")
+    builder_via(cluster, urls)
+        .ttl(MINUTE)
+        .time_limit(BOUND)
+        .build()
+        .expect("the settings should be valid")
 }
 
 /// Returns the error from `lock` when two of three nodes follow `rule`. The call must fail early

@@ -18,7 +18,7 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
 use crate::faults::processes::OtherProcess;
 use crate::support::{
-    MAX_TTL, all_vote, by, cluster, eventually, holders, node_names, plaintext_cluster,
+    MAX_TTL, all_vote, builder_via, cluster, eventually, holders, node_names, plaintext_cluster,
 };
 
 /// A certificate authority (CA) for one test, with a server certificate for `localhost` and a
@@ -153,7 +153,7 @@ async fn mutual_tls_works_only_with_a_client_certificate() {
     let (cluster, ca) =
         (plaintext_cluster(3).await, TestCa::with_client_auth(ClientAuth::Required));
     let urls = ca.in_front_of(&cluster).await;
-    let authenticated = by(&cluster, urls.clone())
+    let authenticated = builder_via(&cluster, urls.clone())
         .tls_roots(ca.root.path())
         .tls_identity(ca.client.path(), ca.client_key.path());
     let guard =
@@ -178,11 +178,14 @@ async fn a_url_turns_off_verification_only_for_its_own_node() {
     let other_ca = TestCa::new();
     let with_options = |options: [&str; 3]| {
         let urls = urls.iter().zip(options);
-        by(&cluster, urls.map(|(url, option)| url.replace("localhost", "127.0.0.1") + option))
-            .tls_roots(other_ca.root.path())
-            .tls_identity(ca.client.path(), ca.client_key.path())
-            .build()
-            .unwrap()
+        builder_via(
+            &cluster,
+            urls.map(|(url, option)| url.replace("localhost", "127.0.0.1") + option),
+        )
+        .tls_roots(other_ca.root.path())
+        .tls_identity(ca.client.path(), ca.client_key.path())
+        .build()
+        .unwrap()
     };
     let redlock = with_options(["?skip_verify=true", "?ssl_cert_reqs=none", "#insecure"]);
     redlock.lock("secret").await.unwrap().release().await.unwrap();
@@ -201,7 +204,7 @@ async fn tls_server_name_sets_the_name_expected_in_the_certificate() {
     let urls = ca.in_front_of(&cluster).await;
     let by_address = |query: &str| {
         let urls = urls.iter().map(|url| url.replace("localhost", "127.0.0.1") + query);
-        by(&cluster, urls).tls_roots(ca.root.path()).build().unwrap()
+        builder_via(&cluster, urls).tls_roots(ca.root.path()).build().unwrap()
     };
     let refused = by_address("").try_lock("secret").await.unwrap_err().to_string();
     assert!(refused.contains("`?tls_server_name=`"), "{refused}");
@@ -219,7 +222,7 @@ async fn an_invalid_certificate_file_is_named_in_the_error() {
         ["", "no certificate", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----"]
     {
         let file = temp_file(text);
-        let redlock = by(&cluster, urls.clone()).tls_roots(file.path()).build().unwrap();
+        let redlock = builder_via(&cluster, urls.clone()).tls_roots(file.path()).build().unwrap();
         let refused = redlock.try_lock("secret").await.unwrap_err().to_string();
         let name = file.path().to_str().expect("the path should be UTF-8");
         assert!(refused.contains(name), "{text:?}: {refused}");
@@ -232,7 +235,7 @@ async fn a_corrected_certificate_file_is_used_without_a_new_handle() {
     let (cluster, ca) = (plaintext_cluster(3).await, TestCa::new());
     let urls = ca.in_front_of(&cluster).await;
     let file = temp_file("not yet");
-    let redlock = by(&cluster, urls).tls_roots(file.path()).build().unwrap();
+    let redlock = builder_via(&cluster, urls).tls_roots(file.path()).build().unwrap();
     redlock.try_lock("secret").await.unwrap_err();
     std::fs::copy(ca.root.path(), file.path()).unwrap();
     eventually("the nodes are connected", async || redlock.try_lock("secret").await.is_ok()).await;

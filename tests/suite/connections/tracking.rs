@@ -8,7 +8,9 @@ use quorlock::seam::text::WATCH;
 use quorlock::{Builder, Event, NodeStatus};
 use quorlock_testkit::{Backend, Cluster, Node, skip};
 
-use crate::support::{BOUND, SOMEBODY, cluster, connected, eventually, on, open_cluster, patient};
+use crate::support::{
+    BOUND, SOMEBODY, builder_for, cluster, connected, eventually, open_cluster, patient,
+};
 
 const ROUNDS: u64 = 12;
 /// Long enough for a waiter to start watching its keys.
@@ -86,10 +88,10 @@ async fn a_client_that_cannot_use_notifications_or_is_refused_tracks_nothing() {
     let Some(cluster) = unless_embedded(open_cluster(1).await) else { return };
     let node = cluster.node(0);
     let before = entries(node).await;
-    connect_briefly(&cluster, on([format!("{}/?protocol=resp2", node.url())]), 0).await;
+    connect_briefly(&cluster, builder_for([format!("{}/?protocol=resp2", node.url())]), 0).await;
     assert_eq!(entries(node).await, before, "RESP2");
     let longer_list = [node.url(), "unix:///nonexistent/redis.sock".to_owned()];
-    connect_briefly(&cluster, on(longer_list), 0).await;
+    connect_briefly(&cluster, builder_for(longer_list), 0).await;
     assert_eq!(entries(node).await, before, "a different node list");
     // Port 0 cannot be connected to, so the node stays a replica without data from a primary.
     command(node, &["REPLICAOF", "127.0.0.1", "0"]).await;

@@ -12,8 +12,8 @@ use quorlock_testkit::{Fault, scaled};
 use tokio::time::Instant;
 
 use crate::support::{
-    BOUND, MINUTE, TTL, assert_no_residue, cluster, connected, eventually, on, pipes, proxied,
-    redlock,
+    BOUND, MINUTE, TTL, assert_no_residue, builder_for, cluster, connected, eventually, pipes,
+    proxied, redlock,
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
@@ -118,7 +118,7 @@ async fn g3_every_operation_takes_as_long_as_the_third_fastest_of_five_nodes() {
 #[tokio::test]
 async fn g3_no_operation_waits_for_a_frozen_node() {
     let cluster = proxied(5).await;
-    let builder = on(cluster.urls()).ttl(6 * FOREVER).time_limit(FOREVER);
+    let builder = builder_for(cluster.urls()).ttl(6 * FOREVER).time_limit(FOREVER);
     let (redlock, _) = connected(builder, 5).await;
     let quiet = || [0, 3].iter().all(|i| cluster.proxy(*i).unanswered() == 0);
     eventually("every request has a reply", async || quiet()).await;
@@ -196,8 +196,10 @@ async fn assert_no_slowdown(fault: fn(usize) -> Fault) {
     let handle = |indices: [usize; 5]| {
         // The long timeout keeps a frozen node from being marked as down, so it receives every
         // request.
-        let builder =
-            on(indices.map(|i| urls[i].clone())).without_quarantine().ttl(MINUTE).time_limit(BOUND);
+        let builder = builder_for(indices.map(|i| urls[i].clone()))
+            .without_quarantine()
+            .ttl(MINUTE)
+            .time_limit(BOUND);
         async { connected(builder, 5).await.0 }
     };
     let handles = [

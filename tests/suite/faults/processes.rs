@@ -2,8 +2,8 @@
 //! lock. A client that resumes must never interfere with the next holder.
 
 use crate::support::{
-    BOUND, MAX_TTL, TTL, by, cluster, eventually, holders, plaintext_cluster, proxied, pttls,
-    redlock,
+    BOUND, MAX_TTL, TTL, builder_via, cluster, eventually, holders, plaintext_cluster, proxied,
+    pttls, redlock,
 };
 use futures::future::join_all;
 use nix::sys::signal::{Signal, kill};
@@ -194,7 +194,8 @@ async fn g6_a_delayed_extension_from_a_stalled_holder_does_not_revive_the_lock()
     holder.stall();
     eventually("the keys expire", async || holders(&cluster, RESOURCE).await == "00000").await;
     // Bypass the proxies, which are still buffering all traffic.
-    let redlock = by(&cluster, cluster.nodes().iter().map(Node::client_url)).build().unwrap();
+    let redlock =
+        builder_via(&cluster, cluster.nodes().iter().map(Node::client_url)).build().unwrap();
     let guard = redlock.lock(RESOURCE).without_auto_renew().await.unwrap();
     eventually("every node has the new key", async || holders(&cluster, RESOURCE).await == "11111")
         .await;

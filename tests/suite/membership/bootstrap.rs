@@ -4,14 +4,14 @@
 use futures::future::join_all;
 use quorlock::{Error, NodeError, NodeErrorKind, Redlock};
 
-use crate::support::{BOUND, MINUTE, new_nodes, on, pipes};
+use crate::support::{BOUND, MINUTE, builder_for, new_nodes, pipes};
 use crate::waiting::notifications::handle;
 
 #[tokio::test]
 async fn concurrent_bootstraps_of_new_nodes_all_succeed() {
     let cluster = new_nodes(3).await;
     let instances: Vec<_> =
-        (0..5).map(|_| on(cluster.urls()).ttl(MINUTE).build().unwrap()).collect();
+        (0..5).map(|_| builder_for(cluster.urls()).ttl(MINUTE).build().unwrap()).collect();
     let outcomes = join_all(instances.iter().map(Redlock::bootstrap)).await;
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     instances[0].try_lock("a").await.unwrap().expect("the lock is free").release().await.unwrap();
@@ -20,7 +20,7 @@ async fn concurrent_bootstraps_of_new_nodes_all_succeed() {
 #[tokio::test]
 async fn g1_bootstrap_refuses_nodes_that_restarted_while_a_lock_was_held() {
     let cluster = new_nodes(3).await;
-    let connect = || on(cluster.urls()).ttl(MINUTE).time_limit(BOUND).build().unwrap();
+    let connect = || builder_for(cluster.urls()).ttl(MINUTE).time_limit(BOUND).build().unwrap();
     let holder = connect();
     holder.bootstrap().await.unwrap();
     let guard = holder.lock("a").without_auto_renew().await.unwrap();

@@ -13,7 +13,7 @@ use quorlock_testkit::skip;
 
 use crate::support::intermediaries::Forwarder;
 use crate::support::{
-    Events, MAX_TTL, MINUTE, TTL, cluster, eventually, node_name, on, patient, pipes,
+    Events, MAX_TTL, MINUTE, TTL, builder_for, cluster, eventually, node_name, patient, pipes,
     plaintext_cluster,
 };
 
@@ -215,7 +215,7 @@ async fn g1_a_server_with_two_addresses_votes_only_once() {
     let other = Forwarder::from("127.0.0.1:0", server).await;
     let mut urls = cluster.urls();
     urls.push(urls[0].replace(&server.to_string(), &other.address.to_string()));
-    let redlock = on(urls).prefix("four/").ttl(MINUTE).build().unwrap();
+    let redlock = builder_for(urls).prefix("four/").ttl(MINUTE).build().unwrap();
     redlock.bootstrap().await.unwrap();
     let count = |kind: Option<NodeErrorKind>| {
         let has_kind = |(_, status): &(String, NodeStatus)| match status {
@@ -242,7 +242,7 @@ async fn g1_a_client_with_conflicting_settings_gets_an_error_instead_of_a_lock()
     let cluster = cluster(3).await;
     let ours = patient(&cluster).build().unwrap();
     let _guard = ours.lock("a").await.unwrap();
-    let two = on(cluster.urls().into_iter().take(2)).build().unwrap();
+    let two = builder_for(cluster.urls().into_iter().take(2)).build().unwrap();
     let other_ttl = patient(&cluster).max_ttl(2 * MAX_TTL).build().unwrap();
     let renamed = patient(&cluster).node_names(["a", "b", "c"]).build().unwrap();
     for (case, redlock) in

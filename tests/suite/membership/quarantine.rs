@@ -3,8 +3,8 @@
 //! The tests cover new, restarted and flushed nodes, when their quarantine starts, and how it ends.
 
 use crate::support::{
-    BOUND, Events, MINUTE, cluster, connected, delete, eventually, holders, new_nodes, node_name,
-    occupy, on, patient, pipes,
+    BOUND, Events, MINUTE, builder_for, cluster, connected, delete, eventually, holders, new_nodes,
+    node_name, occupy, patient, pipes,
 };
 use futures::future::join_all;
 use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
@@ -35,7 +35,7 @@ fn quarantined(redlock: &Redlock) -> usize {
 async fn new_nodes_vote_once_the_quarantine_has_elapsed() {
     let cluster = new_nodes(3).await;
     let ttl = Duration::from_millis(1_500);
-    let redlock = on(cluster.urls()).ttl(ttl).max_ttl(ttl).build().unwrap();
+    let redlock = builder_for(cluster.urls()).ttl(ttl).max_ttl(ttl).build().unwrap();
     let refused = redlock.try_lock("a").await.unwrap_err();
     let Error::Quarantined { ends_in, failures, .. } = &refused else { panic!("{refused}") };
     assert!(*ends_in <= ttl, "{ends_in:?}");
@@ -183,7 +183,7 @@ async fn g1_a_flushed_node_does_not_allow_a_second_holder() {
     for protocol in ["", "/?protocol=resp2"] {
         let cluster = cluster(3).await;
         let urls = || cluster.urls().into_iter().map(|url| format!("{url}{protocol}"));
-        let builder = || on(urls()).ttl(MINUTE).time_limit(BOUND);
+        let builder = || builder_for(urls()).ttl(MINUTE).time_limit(BOUND);
         let (holder, second) = (builder().build().unwrap(), builder().build().unwrap());
         holder.bootstrap().await.unwrap();
         // Connect before the flush, so that the handle has to detect it on an existing connection.
@@ -257,7 +257,7 @@ const MAX_TTL: Duration = Duration::from_secs(1);
 const LONG_UPTIME: Duration = Duration::from_secs(3);
 
 fn builder(cluster: &Cluster) -> Builder {
-    on(cluster.urls()).ttl(MAX_TTL).max_ttl(MAX_TTL).time_limit(MAX_TTL / 2)
+    builder_for(cluster.urls()).ttl(MAX_TTL).max_ttl(MAX_TTL).time_limit(MAX_TTL / 2)
 }
 
 /// Starts nodes that no client has used, and waits until their uptime is longer than any lock can

@@ -13,7 +13,9 @@ use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::task::JoinSet;
 
 use crate::support::intermediaries::Forwarder;
-use crate::support::{Events, MAX_TTL, MINUTE, eventually, holders, on, pipes, plaintext_cluster};
+use crate::support::{
+    Events, MAX_TTL, MINUTE, builder_for, eventually, holders, pipes, plaintext_cluster,
+};
 
 const NODES: usize = 5;
 const TTL: Duration = Duration::from_secs(2);
@@ -53,7 +55,7 @@ async fn a_held_lock_survives_replacing_every_server_under_load() {
         })
         .collect();
     let handle = |events: &Events| {
-        let builder = on(urls.clone()).prefix("replaced/").ttl(TTL).max_ttl(TTL);
+        let builder = builder_for(urls.clone()).prefix("replaced/").ttl(TTL).max_ttl(TTL);
         builder.observer(events.clone()).build().unwrap()
     };
     let (events, competitor_events) = (Events::default(), Events::default());

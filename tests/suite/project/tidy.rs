@@ -6,6 +6,7 @@
 
 mod book;
 mod imports;
+mod methods;
 mod source;
 
 use self::imports::Imports;
@@ -15,13 +16,22 @@ use self::source::{Source, under};
 const LAYERS: &[&[&str]] = &[
     &["runtime"],
     &["error", "holders", "resources"],
-    &["observe", "retry", "node_status"],
+    &["observe"],
     &["quorum"],
-    &["lease", "redis_node", "release_report", "settings"],
+    &["lock", "redis_node"],
+    &["handle"],
+    &["in_memory", "job", "leader"],
+    &["blocking", "deprecated", "seam"],
+];
+
+/// The same for the modules in `lock/`.
+const LOCK_LAYERS: &[&[&str]] = &[
+    &["lease", "release"],
     &["hold", "wait"],
-    &["client", "guard"],
-    &["acquire", "history", "request"],
-    &["blocking", "builder", "deprecated", "in_memory", "redlock", "schedule", "shutdown", "work"],
+    &["algorithm", "guard"],
+    &["client"],
+    &["connect"],
+    &["acquire", "resume"],
 ];
 
 /// The same for the modules in `redis_node/`.
@@ -45,8 +55,8 @@ const PURE: [&str; 9] = [
     "quorum/spec",
     "quorum/verdict",
     "resources",
-    "retry",
-    "wait/timing",
+    "quorum/retry",
+    "lock/wait/timing",
 ];
 
 /// Returns every Rust file that the checks apply to.
@@ -93,6 +103,20 @@ fn every_file_of_the_redis_node_imports_from_its_own_layer_or_a_lower_one() {
     let library = library();
     let imports = Imports::of(&library.iter().collect::<Vec<_>>()).inside("redis_node");
     assert_none(imports.against(NODE_LAYERS));
+}
+
+#[test]
+fn every_file_of_the_lock_imports_from_its_own_layer_or_a_lower_one() {
+    let library = library();
+    let imports = Imports::of(&library.iter().collect::<Vec<_>>()).inside("lock");
+    assert_none(imports.against(LOCK_LAYERS));
+}
+
+/// A method call needs no import, so the checks of imports cannot see it.
+#[test]
+fn no_method_call_leads_to_a_higher_layer() {
+    assert_none(methods::upward_calls(&library(), "", LAYERS));
+    assert_none(methods::upward_calls(&library(), "lock/", LOCK_LAYERS));
 }
 
 /// The mutex is private to `core/`, so the compiler keeps all other directories out.
@@ -366,6 +390,18 @@ mod rejects {
             ["`low` imports `high` from a higher layer"]
         );
         assert_eq!(violations("use crate::a::H;\n"), ["`low` imports `a` from a higher layer"]);
+    }
+
+    #[test]
+    fn a_call_to_a_method_of_a_higher_layer() {
+        let violations = |call: &str| {
+            let files = [
+                file("low.rs", &format!("pub struct A;\nfn f(a: A) {{ {call} }}\n")),
+                file("high.rs", "impl A {\n    pub fn high(&self) {}\n}\n"),
+            ];
+            methods::upward_calls(&files, "", &[&["low"], &["high"]]).len()
+        };
+        assert_eq!(["a.high()", "a.low()"].map(violations), [1, 0]);
     }
 
     #[test]

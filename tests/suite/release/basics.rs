@@ -410,8 +410,11 @@ async fn releases_are_sent_individually_once_a_node_lacks_the_batch_script() {
             nodes.iter().all(|node| node.keys().is_empty())
         })
         .await;
-        let by = |command_name| count_since(&nodes, &before, command_name);
-        assert_eq!((by("EVALSHA"), by("EVAL")), ([expected.0; 5].into(), [expected.1; 5].into()));
+        let count = |command_name| count_since(&nodes, &before, command_name);
+        assert_eq!(
+            (count("EVALSHA"), count("EVAL")),
+            ([expected.0; 5].into(), [expected.1; 5].into())
+        );
     }
     redlock.close(BOUND).await.expect("every release should be confirmed");
 }

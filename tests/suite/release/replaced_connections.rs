@@ -21,7 +21,8 @@ use quorlock_testkit::{Backend, Cluster, Node, skip};
 use tokio::net::TcpStream;
 
 use crate::support::{
-    BOUND, Events, TTL, cluster, connected, eventually, node_name, on, plaintext_cluster, proxied,
+    BOUND, Events, TTL, builder_for, cluster, connected, eventually, node_name, plaintext_cluster,
+    proxied,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -146,7 +147,7 @@ async fn assert_clean(clients: Vec<Client>, cluster: &Cluster) {
 async fn run_with_faults(faults: [fn(&Relay); 2]) {
     let cluster = proxied(5).await;
     let names = [0, 1].map(|i| node_name(&cluster, i));
-    let mut clients = clients(|| on(cluster.urls())).await;
+    let mut clients = clients(|| builder_for(cluster.urls())).await;
     faults.iter().enumerate().for_each(|(i, inject)| inject(cluster.proxy(i)));
     for (number, client) in clients.iter_mut().enumerate() {
         client.act(number).await;
@@ -189,7 +190,7 @@ async fn g4_a_connection_reset_leaves_no_key() {
 async fn g4_nodes_that_are_paused_for_a_second_are_left_with_no_key() {
     let cluster = cluster(5).await;
     let names = [0, 1].map(|i| node_name(&cluster, i));
-    let mut clients = clients(|| on(cluster.urls())).await;
+    let mut clients = clients(|| builder_for(cluster.urls())).await;
     for i in 0..2 {
         cluster.node(i).pause().await.unwrap();
     }
@@ -241,7 +242,7 @@ async fn g4_an_acquire_that_arrives_after_its_release_on_a_newer_connection_leav
     let node = cluster.node(0).addr();
     let proxy = Proxy::start(node).await.unwrap();
     let detour = || Detour { proxy: proxy.addr(), node, taken: Mutex::default() };
-    let mut clients = clients(|| on(cluster.urls()).connector(Arc::new(detour()))).await;
+    let mut clients = clients(|| builder_for(cluster.urls()).connector(Arc::new(detour()))).await;
     let names = [node_name(&cluster, 0)];
     proxy.hold();
     for (number, client) in clients.iter_mut().enumerate() {
@@ -283,7 +284,7 @@ async fn g4_without_client_kill_permission_a_late_acquire_is_released_again() {
     let proxy = Proxy::start(node).await.unwrap();
     let detour = Detour { proxy: proxy.addr(), node, taken: Mutex::default() };
     let urls = cluster.nodes().iter().map(|node| format!("redis://limited:secret@{}", node.addr()));
-    let builder = on(urls).connector(Arc::new(detour)).ttl(TTL).time_limit(LIMIT);
+    let builder = builder_for(urls).connector(Arc::new(detour)).ttl(TTL).time_limit(LIMIT);
     let (redlock, events) = connected(builder, 5).await;
     proxy.hold();
     let guard = redlock.lock("a").await.unwrap();
@@ -338,8 +339,9 @@ async fn a_brief_hang_up_does_not_downgrade_the_handshake() {
         let proxy = Proxy::start(cluster.node(0).addr()).await.unwrap();
         let connections = AtomicUsize::new(0);
         let connector = Arc::new(FlakyConnector { proxy: proxy.addr(), hang_ups, connections });
-        let builder =
-            on(cluster.urls()).connector(Arc::<FlakyConnector>::clone(&connector)).ttl(HOUR);
+        let builder = builder_for(cluster.urls())
+            .connector(Arc::<FlakyConnector>::clone(&connector))
+            .ttl(HOUR);
         let (redlock, events) = connected(builder, 1).await;
         let guard = redlock.lock("a").await.unwrap();
         proxy.reset();
@@ -383,7 +385,7 @@ async fn g4_a_random_series_of_network_faults_leaves_no_key() {
     eprintln!("seed {seed}");
     let dice = Mutex::new(Dice::new(seed, "suite"));
     let draw = |end| dice.lock().unwrap_or_else(PoisonError::into_inner).below(end);
-    let client = Client::new(on(cluster.urls()).time_limit(LIMIT)).await;
+    let client = Client::new(builder_for(cluster.urls()).time_limit(LIMIT)).await;
     let inject_faults = async {
         for _ in 0..12 {
             let targets = [draw(5), draw(5)];

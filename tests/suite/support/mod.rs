@@ -71,7 +71,7 @@ pub(crate) async fn proxied(size: usize) -> Cluster {
 
 /// Returns a builder for `urls`. If the tests run over TLS, the builder trusts the nodes'
 /// certificates and presents a client certificate.
-pub(crate) fn on(urls: impl IntoIterator<Item = String>) -> Builder {
+pub(crate) fn builder_for(urls: impl IntoIterator<Item = String>) -> Builder {
     let builder = Redlock::builder(urls).max_ttl(MAX_TTL);
     let Some(tls) = Tls::from_env() else { return builder };
     let (certificate, key) = tls.identity();
@@ -80,8 +80,8 @@ pub(crate) fn on(urls: impl IntoIterator<Item = String>) -> Builder {
 
 /// Returns a builder that reaches the nodes of `cluster` through `urls`, but keeps their default
 /// names.
-pub(crate) fn by(cluster: &Cluster, urls: impl IntoIterator<Item = String>) -> Builder {
-    on(urls).node_names(node_names(cluster))
+pub(crate) fn builder_via(cluster: &Cluster, urls: impl IntoIterator<Item = String>) -> Builder {
+    builder_for(urls).node_names(node_names(cluster))
 }
 
 /// Returns the library's default names for the nodes of `cluster`.
@@ -91,7 +91,7 @@ pub(crate) fn node_names(cluster: &Cluster) -> Vec<String> {
 
 /// Returns a builder for `cluster` that uses [`TTL`].
 pub(crate) fn builder(cluster: &Cluster) -> Builder {
-    on(cluster.urls()).ttl(TTL)
+    builder_for(cluster.urls()).ttl(TTL)
 }
 
 /// Returns a handle for `cluster` that uses [`TTL`].
@@ -112,7 +112,7 @@ pub(crate) fn pipes(size: usize) -> (Vec<EmbeddedNode>, PipeNet, Builder) {
 
 /// Returns whether `message` names the node of `failure` in a list that is followed by its cause.
 pub(crate) fn lists_failure(message: &str, failure: &quorlock::NodeError) -> bool {
-    let cause = format!(": {}", quorlock::seam::failure_of(failure));
+    let cause = format!(": {}", quorlock::seam::cli::failure_of(failure));
     let before_cause = message.split_once(&cause).map(|(before, _)| before);
     let nodes = before_cause.and_then(|before| before.rsplit("; ").next());
     nodes.is_some_and(|nodes| nodes.contains(failure.node()))

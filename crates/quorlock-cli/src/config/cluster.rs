@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorlock::seam::DEFAULT_TTL;
+use quorlock::seam::cli::DEFAULT_TTL;
 use quorlock::tools::{Address, parse_addresses};
 use quorlock::{Builder, Error, InvalidInput, Redlock};
 use serde::{Deserialize, Serialize};

@@ -7,7 +7,7 @@
 
 use std::sync::Once;
 
-use quorlock::seam::Cause;
+use quorlock::seam::cli::Cause;
 use quorlock::{Event, Observer};
 
 use crate::config::settings::{NODES, PASSWORDS, SettingError, Settings};

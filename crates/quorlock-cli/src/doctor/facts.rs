@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::{join_all, join3, try_join};
-use quorlock::seam::history::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
-use quorlock::seam::{Cause, GroupSurvey, failure_of};
+use quorlock::seam::cli::history::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
+use quorlock::seam::cli::{Cause, GroupSurvey, failure_of};
 use quorlock::tools::{MEMBERSHIP_KEY_PREFIX, key_patterns};
 use quorlock::{NodeError, NodeErrorKind, NodeStatus, Redlock};
 use tokio::time::timeout;

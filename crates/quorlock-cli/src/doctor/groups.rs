@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorlock::NodeErrorKind;
-use quorlock::seam::{GroupSurvey, MIN_WITNESSES, WitnessSurvey, WitnessView};
+use quorlock::seam::cli::{GroupSurvey, MIN_WITNESSES, WitnessSurvey, WitnessView};
 
 use crate::doctor::facts::{Facts, Node};
 use crate::doctor::findings::{Problem, Severity};

@@ -8,7 +8,6 @@ mod refusals;
 mod rules;
 mod test_locks;
 mod usage;
-mod without_config;
 
 use std::process::ExitCode;
 

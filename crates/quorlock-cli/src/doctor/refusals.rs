@@ -2,7 +2,7 @@
 //! missing, and whether the connection is secure.
 
 use quorlock::NodeErrorKind;
-use quorlock::seam::{Cause, EXAMPLE_PREFIX};
+use quorlock::seam::cli::{Cause, EXAMPLE_PREFIX};
 use quorlock::tools::{MEMBERSHIP_KEY_PREFIX, key_patterns};
 
 use crate::doctor::facts::{Facts, Fault, Node, Server, Status};

@@ -6,7 +6,7 @@ use crate::doctor::facts::{Facts, Node, Server};
 use crate::doctor::findings::{Finding, Problem, Severity, findings};
 use crate::doctor::refusals::{self, with_memory_fix};
 use crate::doctor::usage::{MOVE_LOCKS, Usage, persistent_data};
-use crate::doctor::{failovers, groups, test_locks, without_config};
+use crate::doctor::{failovers, groups, test_locks, usage};
 
 /// Checks one node for one problem. A rule can use the [`Facts`] to compare the node with others.
 type Rule = fn(&Node, &Facts) -> Option<Problem>;
@@ -63,7 +63,7 @@ pub(crate) fn evaluate(facts: &Facts) -> Vec<Finding> {
         facts
             .nodes
             .iter()
-            .filter_map(move |node| Some((node, without_config::adapt(rule(node, facts)?, node))))
+            .filter_map(move |node| Some((node, usage::without_config(rule(node, facts)?, node))))
     };
     findings(RULES.into_iter().flat_map(each))
 }

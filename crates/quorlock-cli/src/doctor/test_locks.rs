@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorlock::seam::EXAMPLE_PREFIX;
+use quorlock::seam::cli::EXAMPLE_PREFIX;
 use quorlock::{Error, NodeErrorKind, Redlock};
 
 use crate::doctor::facts::{Facts, Fault, Node, Server, TEST_NAME_PREFIX};

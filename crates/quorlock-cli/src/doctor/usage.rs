@@ -1,4 +1,4 @@
-//! Determines whether other applications use a server, and therefore which fixes are safe for it.
+//! Determines which fixes suit a server that other applications use, or that a provider manages.
 
 use crate::doctor::facts::{Node, Server};
 use crate::doctor::findings::Problem;
@@ -66,4 +66,28 @@ impl Problem {
         };
         Self { why: format!("{} {context} {risk}", self.why).into(), fix, ..self }
     }
+}
+
+const WHERE: &str = "in the provider's console or the server's configuration";
+
+/// Replaces the parts of the fix that need `CONFIG`, if the node lacks that command.
+pub(crate) fn without_config(problem: Problem, node: &Node) -> Problem {
+    if !node.lacks_config() {
+        return problem;
+    }
+    // The first three cases refer to procedures in the manual that use `CONFIG`.
+    let fix = match problem.rule {
+        "persistence" => "turn on append-only persistence in the provider's console\n\
+                          do not just add it to redis.conf, because the server would start empty"
+            .to_owned(),
+        "open" => format!("set a password {WHERE}"),
+        "plain" => format!("turn on TLS {WHERE},\nand use a `rediss://` URL"),
+        _ => problem.fix.lines().map(reword).collect::<Vec<_>>().join("\n"),
+    };
+    Problem { fix: fix.into(), ..problem }
+}
+
+fn reword(line: &str) -> String {
+    let Some((bullet, setting)) = line.split_once("CONFIG SET ") else { return line.to_owned() };
+    format!("{bullet}set `{setting}`\n{}{WHERE}", " ".repeat(bullet.len()))
 }

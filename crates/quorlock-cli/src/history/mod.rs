@@ -15,8 +15,8 @@ use std::time::Duration;
 use clap::Args;
 use futures::{StreamExt, stream};
 use jiff::Timestamp;
-use quorlock::seam::history::MAX_ATTEMPTS;
-use quorlock::seam::schedule::check_clock;
+use quorlock::seam::cli::history::MAX_ATTEMPTS;
+use quorlock::seam::cli::schedule::check_clock;
 use quorlock::{Error, Redlock};
 use wildmatch::WildMatch;
 

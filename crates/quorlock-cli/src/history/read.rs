@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use quorlock::seam::history::{Attempt, Attempts, MAX_JOBS, MAX_UNSCHEDULED_JOBS, Replies};
-use quorlock::seam::join_failures;
+use quorlock::seam::cli::history::{Attempt, Attempts, MAX_JOBS, MAX_UNSCHEDULED_JOBS, Replies};
+use quorlock::seam::cli::join_failures;
 use quorlock::{Holders, NodeError, Redlock};
 
 use crate::failure::{Code, Failure, describe_input, is_denied, with_login_advice};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anstyle::{AnsiColor, Style};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use quorlock::seam::history::Ending;
+use quorlock::seam::cli::history::Ending;
 use serde_json::{Value, json};
 
 use crate::history::timeline::{Row, State, Summary};

@@ -23,8 +23,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use quorlock::seam::history::{Attempt, Attempts, Plan, RECORD_TTL, RESERVED_ATTEMPTS};
-use quorlock::seam::schedule::{Run, Schedule};
+use quorlock::seam::cli::history::{Attempt, Attempts, Plan, RECORD_TTL, RESERVED_ATTEMPTS};
+use quorlock::seam::cli::schedule::{Run, Schedule};
 use quorlock::{Holder, Holders, Success};
 
 pub(crate) use self::gaps::MAX_MISSED;

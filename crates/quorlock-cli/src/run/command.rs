@@ -82,8 +82,8 @@ impl Children {
         // A job can share a lock with other jobs through a nested run, which is part of the same run.
         if args.once.is_set() || !args.is_nested {
             variables.extend([
-                ("QUORLOCK_ONCE", args.once.label().map(str::to_owned)),
-                ("QUORLOCK_SCHEDULED_AT", args.once.scheduled_at().map(|at| at.to_string())),
+                ("QUORLOCK_ONCE", args.run.label().map(str::to_owned)),
+                ("QUORLOCK_SCHEDULED_AT", args.run.scheduled_at().map(|at| at.to_string())),
             ]);
         }
         let contact = lock.valid_until.command.variables().into_iter();

@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use jiff::Timestamp;
 use quorlock::Redlock;
-use quorlock::seam::history::{Attempt, Ending, Plan, RESERVED_ATTEMPTS, Recording, Replies};
-use quorlock::seam::schedule::Schedule;
+use quorlock::seam::cli::history::{Attempt, Ending, Plan, RESERVED_ATTEMPTS, Recording, Replies};
+use quorlock::seam::cli::schedule::Schedule;
 use rustix::process::{Pid, getppid};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -45,26 +45,26 @@ impl Journal {
     /// names that the user gave.
     pub(crate) fn begin(redlock: &Redlock, args: &RunArgs, slot: u8) -> Self {
         let history = redlock.history();
-        let run = args.once.label();
+        let run = args.run.label();
         // The launcher is the process that the scheduler started, and that accepts signals.
         let pid = getppid().map_or(0, Pid::as_raw_pid).unsigned_abs();
         let mut names: Vec<_> = args.names.iter().collect();
         names.retain(|name| history.check_name(name.as_bytes()).is_ok());
         names.sort_unstable();
         names.dedup();
-        let begin = |name: &&String| history.begin(name, pid, run, slot, args.once.plan());
+        let begin = |name: &&String| history.begin(name, pid, run, slot, args.run.plan());
         let recordings = names.iter().map(begin).collect();
         let log = args.verbose.then(|| {
             let subject = args.subject();
             say(format_args!("{subject}: started"));
             Log { subject, ending: None, writes: Vec::new() }
         });
-        let is_compared = args.verbose || args.once.plan().is_some();
+        let is_compared = args.verbose || args.run.plan().is_some();
         let comparison = run.zip(names.first()).filter(|_| is_compared).map(|(run, name)| {
             let name = (*name).clone();
             let run = run.to_owned();
             let subject = args.subject();
-            let own = Own { name, run, subject, plan: args.once.plan(), is_verbose: args.verbose };
+            let own = Own { name, run, subject, plan: args.run.plan(), is_verbose: args.verbose };
             tokio::spawn(own.compare(redlock.clone()))
         });
         Self { recordings, started: Instant::now(), comparison, log }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use quorlock::seam::history::Attempt;
+use quorlock::seam::cli::history::Attempt;
 use quorlock::{Error, Holder, Redlock};
 
 use crate::failure::{Code, Failure, describe, describe_status};

@@ -1,8 +1,11 @@
 //! Acquires the supervisor's lock and publishes its deadline.
 
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorlock::seam::{Cause, join_failures};
+use quorlock::seam::cli::job::{Claim, LOOKUP_INTERVAL, Policy, Stage, Steps, claim};
+use quorlock::seam::cli::{Cause, join_failures};
 use quorlock::{
     Builder, Error, Event, Guard, LockRequest, NodeError, NodeErrorKind, NodeStatus, Observer,
     Redlock,
@@ -16,15 +19,10 @@ use crate::print::say;
 use crate::run::RunArgs;
 use crate::run::program::program_of;
 use crate::run::shutdown::MIN_VALIDITY;
-use crate::run::warnings::Warnings;
 use crate::unix::lock_info::DeadlinePublisher;
 use crate::unix::signals::boot_time;
 
-/// The delay between attempts to read a job's completion record. It is also the minimum timeout of
-/// the first read.
-const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of failed reads of a completion record after which they are reported.
-const PERSISTENT_FAILURES: u32 = 3;
+const UNREADABLE: &str = "cannot read the completion record";
 /// How often a job that waits for a quarantine checks for a quorum. This sends no requests.
 const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -83,22 +81,24 @@ pub(crate) async fn acquire_in_time(
 ) -> Result<Granted, Failure> {
     let node_timeout = args.wait_for_nodes();
     let mut lock_timeout = args.wait.limit();
-    let mut lookups = FailedLookups::default();
+    let lookup_timeout = args.wait_for_nodes.or(lock_timeout);
+    let mut policy =
+        Policy::for_cli(node_timeout.unwrap_or_default(), lookup_timeout, MIN_VALIDITY);
     if node_timeout.is_none() && !args.wait.no_wait {
-        return acquire_unless_done(redlock, args, lock_timeout, &mut lookups).await;
+        return acquire_unless_done(redlock, args, lock_timeout, &mut policy).await;
     }
     loop {
         // Until a quorum has replied, we do not know whether another client holds the lock.
         tokio::select! {
             biased;
-            acquired = acquire_unless_done(redlock, args, node_timeout, &mut lookups) => return acquired,
+            acquired = acquire_unless_done(redlock, args, node_timeout, &mut policy) => return acquired,
             () = events.wait_for(|last| matches!(last, LockEvent::Denied)) => {}
         }
         let start = Instant::now();
         tokio::select! {
             biased;
-            acquired = acquire_unless_done(redlock, args, lock_timeout, &mut lookups) => match acquired {
-                Err(failure) if failure.is(Code::NoQuorum) && !lookups.has_given_up => {}
+            acquired = acquire_unless_done(redlock, args, lock_timeout, &mut policy) => match acquired {
+                Err(failure) if failure.is(Code::NoQuorum) && !policy.has_given_up_lookups() => {}
                 acquired => return acquired,
             },
             () = events.wait_for(|last| matches!(last, LockEvent::Failed(_))) => {}
@@ -107,105 +107,73 @@ pub(crate) async fn acquire_in_time(
     }
 }
 
-/// Acquires the lock unless the job has already succeeded.
-///
-/// The completion record is checked first, so that a host that starts late does not need the lock.
-/// It is checked again under the lock, because another host may have succeeded in the meantime.
+/// Acquires the lock, unless this is a run-once job that has already succeeded.
 async fn acquire_unless_done(
     redlock: &Redlock,
     args: &RunArgs,
     wait_for: Option<Duration>,
-    lookups: &mut FailedLookups,
+    policy: &mut Policy,
 ) -> Result<Granted, Failure> {
-    let start = Instant::now();
-    let limit = wait_for.unwrap_or(Duration::MAX).max(RECORD_POLL_INTERVAL);
-    let found = timeout(limit, reason_to_skip(redlock, args)).await;
-    // The lookup has connected to the nodes. Its result means nothing if the clock is wrong.
-    if matches!(found, Ok(Ok(_))) {
-        args.once.check_clock(redlock).await?;
+    if !args.once.is_set() {
+        return Ok(acquire(redlock, args, wait_for).await?);
     }
-    match found {
-        Ok(Ok(Some(skip))) => return Err(skip),
-        Ok(Err(error)) if !error.is_worth_retrying() => return Err(error.into()),
-        // If the nodes are unavailable, `acquire` waits for them.
-        _ => {}
-    }
-    loop {
-        let left = wait_for.map(|limit| limit.saturating_sub(start.elapsed()));
-        let granted = acquire(redlock, args, left).await?;
-        if !args.once.is_set() || check_under_lock(redlock, args, &granted.0, lookups).await? {
-            return Ok(granted);
+    let mut steps =
+        CommandSteps { redlock, args, wait_for, started: Instant::now(), fencing_token: None };
+    match claim(redlock, &mut steps, policy).await {
+        Ok(Claim::Granted(guard)) => Ok((guard, steps.fencing_token)),
+        Ok(Claim::Skipped(outcome)) => Err(outcome),
+        Err(error) if policy.has_given_up_lookups() => {
+            let message = format!("{}: {UNREADABLE}: {}", args.subject(), describe(&error));
+            Err(Failure::new(Code::of(&error), message))
         }
+        Err(error) => Err(error.into()),
     }
 }
 
-/// The lookups of a completion record that have failed although the nodes had granted the lock.
-#[derive(Default)]
-struct FailedLookups {
-    count: u32,
-    time: Duration,
-    has_given_up: bool,
+/// The steps with which `quorlock run` claims a run.
+struct CommandSteps<'a> {
+    redlock: &'a Redlock,
+    args: &'a RunArgs,
+    wait_for: Option<Duration>,
+    started: Instant,
+    /// The token of the lock that was acquired last.
+    fencing_token: Option<u64>,
 }
 
-impl FailedLookups {
-    /// Returns whether the failures are persistent and have used up `--wait` or `--no-wait`.
-    fn outlast_wait(&self, args: &RunArgs) -> bool {
-        let limit = args.wait_for_nodes.or_else(|| args.wait.limit());
-        self.count >= PERSISTENT_FAILURES && limit.is_some_and(|limit| self.time >= limit)
+impl CommandSteps<'_> {
+    fn time_left(&self) -> Option<Duration> {
+        self.wait_for.map(|limit| limit.saturating_sub(self.started.elapsed()))
     }
 }
 
-/// Fails if the run has a completion record, or if lookups have failed for too long.
-///
-/// Returns `false` if the lock must be acquired again. That is the case if it was lost, as it is if
-/// this process is paused. It is also the case if lookups have failed for as long as the lock is
-/// valid, because another host may be able to read the record.
-async fn check_under_lock(
-    redlock: &Redlock,
-    args: &RunArgs,
-    guard: &Guard,
-    failed: &mut FailedLookups,
-) -> Result<bool, Failure> {
-    let validity = guard.valid_for();
-    let acquired = Instant::now();
-    let mut is_last_try = failed.outlast_wait(args);
-    loop {
-        let start = Instant::now();
-        // The nodes may have been unavailable until now, so check the clock again.
-        let (found, clock) =
-            tokio::join!(biased; reason_to_skip(redlock, args), args.once.check_clock(redlock));
-        clock?;
-        let error = match found {
-            Ok(Some(skip)) => return Err(skip),
-            // After a shorter pause, too little validity may be left to start the command. A TTL
-            // that is too short in itself is reported when the command is about to start.
-            Ok(None) if validity >= MIN_VALIDITY && guard.valid_for() < validity / 2 => {
-                return Ok(guard.extend().await.is_ok());
-            }
-            Ok(None) => return Ok(true),
-            Err(error) => error,
-        };
-        if !error.is_worth_retrying() || validity < MIN_VALIDITY {
-            return Err(error.into());
+impl Steps for CommandSteps<'_> {
+    type Skip = Failure;
+
+    async fn look_up(&mut self, stage: Stage) -> Result<Option<Failure>, Error> {
+        let lookup = reason_to_skip(self.redlock, self.args);
+        let clock_check = self.args.once.check_clock(self.redlock);
+        if stage == Stage::UnderLock {
+            // The nodes may have been unavailable until now, so check the clock again.
+            let (found, clock) = tokio::join!(biased; lookup, clock_check);
+            return clock.and(found);
         }
-        let problem = format!("{}: cannot read the completion record", args.subject());
-        if is_last_try || failed.time >= args.wait_for_nodes().unwrap_or_default() {
-            failed.has_given_up = true;
-            return Err(Failure::new(Code::of(&error), format!("{problem}: {}", describe(&error))));
-        }
-        failed.count += 1;
-        if failed.count == PERSISTENT_FAILURES {
-            say(format_args!("{problem}, and will try again: {}", describe(&error)));
-        }
-        if guard.is_valid() {
-            sleep(RECORD_POLL_INTERVAL).await;
-        }
-        // Only the longer timeout for the nodes applies during an outage, when renewals fail too.
-        is_last_try = failed.outlast_wait(args) && guard.extend().await.is_ok();
-        failed.time += start.elapsed();
-        if !guard.is_valid() || acquired.elapsed() >= validity {
-            return Ok(false);
-        }
+        let limit = self.time_left().unwrap_or(Duration::MAX).max(LOOKUP_INTERVAL);
+        let Ok(found) = timeout(limit, lookup).await else { return Ok(None) };
+        let skip = found?;
+        // The lookup has connected to the nodes. Its result means nothing if the clock is wrong.
+        clock_check.await?;
+        Ok(skip)
+    }
+
+    async fn acquire(&mut self) -> Result<Claim<Failure>, Error> {
+        let (guard, fencing_token) = acquire(self.redlock, self.args, self.time_left()).await?;
+        self.fencing_token = fencing_token;
+        Ok(Claim::Granted(guard))
+    }
+
+    fn report_failing_lookups(&mut self, error: &Error) {
+        let subject = self.args.subject();
+        say(format_args!("{subject}: {UNREADABLE}, and will try again: {}", describe(error)));
     }
 }
 
@@ -215,8 +183,8 @@ pub(crate) async fn reason_to_skip(
     redlock: &Redlock,
     args: &RunArgs,
 ) -> Result<Option<Failure>, Error> {
-    let completion = args.once.completion(redlock, &args.names).await?;
-    let skip = args.once.skip(&completion, &args.quoted_names(), &args.command, args.verbose);
+    let completion = args.run.completion(redlock, &args.names).await?;
+    let skip = args.run.skip(&completion, &args.quoted_names(), &args.command, args.verbose);
     Ok(skip.filter(|_| !args.force))
 }
 
@@ -349,4 +317,33 @@ pub(crate) fn handle(
     let observers = (cluster.observer(), (Warnings::default(), events));
     let builder = cluster.builder().program(program_of(&args.command)).observer(observers);
     set_some(builder, args.ttl, Builder::ttl).build()
+}
+
+/// An observer that warns about servers that can give a job's lock to a second client. It prints
+/// each warning once, although a node repeats its event when it reconnects.
+#[derive(Default)]
+struct Warnings(Mutex<BTreeSet<String>>);
+
+impl Observer for Warnings {
+    fn observe(&self, event: &Event) {
+        let problem = match event {
+            Event::NodeMayEvict { node, policy, .. } => {
+                format!("{node} may evict locks when its memory is full (policy `{policy}`)")
+            }
+            Event::OldClusterMember { node, version, .. } => {
+                format!("{node} has members that run {version}, which can undo a failover")
+            }
+            _ => return,
+        };
+        self.say_once(format!("{problem}, so the command could run twice; see `quorlock doctor`"));
+    }
+}
+
+impl Warnings {
+    fn say_once(&self, warning: String) {
+        let is_new = self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(warning.clone());
+        if is_new {
+            say(format_args!("{warning}"));
+        }
+    }
 }

@@ -38,7 +38,6 @@ mod shutdown;
 #[cfg(unix)]
 mod supervisor;
 #[cfg(unix)]
-mod warnings;
 #[cfg(unix)]
 mod watch;
 
@@ -50,6 +49,7 @@ use clap::{Args, value_parser};
 use quorlock::{NodeStatus, Resources};
 use serde::{Deserialize, Serialize};
 
+use self::once::CurrentRun;
 pub(crate) use self::once::{OnceArgs, last_dates, time_of, when_and_where};
 use crate::config::{ClusterArgs, duration};
 use crate::failure::Code;
@@ -158,6 +158,10 @@ pub(crate) struct RunArgs {
     #[arg(skip)]
     #[serde(skip)]
     pub(crate) is_nested: bool,
+    /// The run to attempt. The supervisor sets this once the run is due.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) run: Box<CurrentRun>,
 }
 
 /// Parses one item of `--success-codes`.
@@ -234,7 +238,7 @@ impl RunArgs {
 
     /// Formats the lock names and the run ID as the start of a message.
     pub(crate) fn subject(&self) -> String {
-        let run = self.once.label().map(|run| format!(" for `{run}`"));
+        let run = self.run.label().map(|run| format!(" for `{run}`"));
         self.quoted_names() + &run.unwrap_or_default()
     }
 

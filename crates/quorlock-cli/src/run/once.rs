@@ -9,8 +9,8 @@ use clap::Args;
 use futures::future::try_join_all;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use quorlock::seam::history::Plan;
-use quorlock::seam::schedule::{
+use quorlock::seam::cli::history::Plan;
+use quorlock::seam::cli::schedule::{
     Completion, DATE_RECORD_DAYS, Expression, Run, Schedule, Start, check_clock,
 };
 use quorlock::{Error, Guard, Redlock, Resources, Success};
@@ -63,44 +63,12 @@ pub(crate) struct OnceArgs {
     /// Use the schedule even if this host's clock is more than five minutes from the nodes' clocks
     #[arg(long, requires = "schedule", conflicts_with = "once")]
     no_clock_check: bool,
-    /// The schedule and the run that this process attempts, once [`Self::wait_until_due`] has chosen
-    /// them.
-    #[arg(skip)]
-    #[serde(skip)]
-    chosen: Option<(Schedule, Run)>,
-    /// What the history stores about that run.
-    #[arg(skip)]
-    #[serde(skip)]
-    plan: Option<Plan>,
-    /// The completion record that a lookup has found. Only `--force` runs the command despite it.
-    #[arg(skip)]
-    #[serde(skip)]
-    found: OnceLock<Success>,
 }
 
 impl OnceArgs {
     /// Returns whether this is a run-once job.
     pub(crate) fn is_set(&self) -> bool {
         self.once.is_some() || self.schedule.is_some()
-    }
-
-    /// Returns the run ID. A scheduled job has none until [`Self::wait_until_due`] has returned.
-    pub(crate) fn label(&self) -> Option<&str> {
-        self.once.as_deref().or_else(|| Some(self.run()?.id.as_str()))
-    }
-
-    fn run(&self) -> Option<&Run> {
-        self.chosen.as_ref().map(|(_, run)| run)
-    }
-
-    /// Returns when the run was due, if the job has a schedule.
-    pub(crate) fn scheduled_at(&self) -> Option<Timestamp> {
-        self.run().map(|run| run.at)
-    }
-
-    /// Returns what the history needs in order to tell when the job's other runs are due.
-    pub(crate) fn plan(&self) -> Option<Plan> {
-        self.plan.clone()
     }
 
     /// Returns whether the job's schedule was given as `--schedule`, and not by its older name.
@@ -121,18 +89,19 @@ impl OnceArgs {
 
     /// Chooses the scheduled run. If this start is early, first sleeps until that run is due,
     /// unless `is_forced` asks to repeat the latest run.
-    pub(crate) async fn wait_until_due(&mut self, is_forced: bool) -> Result<(), String> {
-        let Some(schedule) = self.resolve()? else { return Ok(()) };
+    pub(crate) async fn wait_until_due(&self, is_forced: bool) -> Result<CurrentRun, String> {
+        let mut current = CurrentRun { label: self.once.clone(), ..CurrentRun::default() };
+        let Some(schedule) = self.resolve()? else { return Ok(current) };
         let run =
             if is_forced { schedule.latest(Timestamp::now())? } else { due_run(&schedule).await? };
         let zone_name = zone::portable_name(schedule.zone(), Timestamp::now());
         let zone_name = zone_name.ok_or_else(|| "the time zone has no name".to_owned());
         match zone_name.and_then(|zone_name| schedule.plan(&run, &zone_name)) {
-            Ok(plan) => self.plan = Some(plan),
+            Ok(plan) => current.plan = Some(plan),
             Err(why) => say(format_args!("`quorlock jobs` cannot report missed runs: {why}")),
         }
-        self.chosen = Some((schedule, run));
-        Ok(())
+        current.chosen = Some((schedule, run));
+        Ok(current)
     }
 
     /// Returns the ID of each run that `quorlock status` accepts, newest first, and what the nodes
@@ -154,20 +123,62 @@ impl OnceArgs {
         Ok(runs.into_iter().map(|run| run.id).zip(completions).collect())
     }
 
-    /// Waits until it is too late to start this run. Never returns if the job has no schedule.
-    pub(crate) async fn is_late(&self) {
-        match self.run() {
-            Some(run) => sleep(run.wait_limit(Timestamp::now())).await,
-            None => pending().await,
-        }
-    }
-
     /// Fails if the run depends on this host's clock and the connected nodes contradict that clock.
     pub(crate) async fn check_clock(&self, redlock: &Redlock) -> Result<(), Error> {
         if self.schedule.is_none() || self.no_clock_check {
             return Ok(());
         }
         check_clock(redlock).await
+    }
+
+    /// Returns the schedule in its time zone.
+    fn resolve(&self) -> Result<Option<Schedule>, String> {
+        let Some(text) = &self.schedule else { return Ok(None) };
+        let expression = Expression::parse(text)?;
+        let (zone, _) = zone::choose(self.timezone.as_deref(), &expression)?;
+        Ok(Some(Schedule::new(&expression, zone)))
+    }
+}
+
+/// The run that this process attempts. It is empty unless this is a run-once job.
+#[derive(Debug, Default)]
+pub(crate) struct CurrentRun {
+    /// The value of `--once`.
+    label: Option<String>,
+    /// The schedule, and the run that was chosen from it.
+    chosen: Option<(Schedule, Run)>,
+    /// What the history stores about that run.
+    plan: Option<Plan>,
+    /// The completion record that a lookup has found. Only `--force` runs the command despite it.
+    found: OnceLock<Success>,
+}
+
+impl CurrentRun {
+    /// Returns the run ID, if this is a run-once job.
+    pub(crate) fn label(&self) -> Option<&str> {
+        self.label.as_deref().or_else(|| Some(self.run()?.id.as_str()))
+    }
+
+    fn run(&self) -> Option<&Run> {
+        self.chosen.as_ref().map(|(_, run)| run)
+    }
+
+    /// Returns when the run was due, if the job has a schedule.
+    pub(crate) fn scheduled_at(&self) -> Option<Timestamp> {
+        self.run().map(|run| run.at)
+    }
+
+    /// Returns what the history needs in order to tell when the job's other runs are due.
+    pub(crate) fn plan(&self) -> Option<Plan> {
+        self.plan.clone()
+    }
+
+    /// Waits until it is too late to start this run. Never returns if the job has no schedule.
+    pub(crate) async fn is_late(&self) {
+        match self.run() {
+            Some(run) => sleep(run.wait_limit(Timestamp::now())).await,
+            None => pending().await,
+        }
     }
 
     /// Returns what the nodes know about this run.
@@ -177,7 +188,7 @@ impl OnceArgs {
         names: &[String],
     ) -> Result<Completion, Error> {
         let names = Resources::from(names);
-        let completion = match (&self.chosen, &self.once) {
+        let completion = match (&self.chosen, &self.label) {
             (Some((schedule, run)), _) => schedule.completion(redlock, &names, run).await?,
             (None, Some(label)) => completion_of_label(redlock, names, label).await?,
             (None, None) => Completion::Pending,
@@ -245,14 +256,6 @@ impl OnceArgs {
             String::new()
         };
         Some(Failure::new(Code::Success, message))
-    }
-
-    /// Returns the schedule in its time zone.
-    fn resolve(&self) -> Result<Option<Schedule>, String> {
-        let Some(text) = &self.schedule else { return Ok(None) };
-        let expression = Expression::parse(text)?;
-        let (zone, _) = zone::choose(self.timezone.as_deref(), &expression)?;
-        Ok(Some(Schedule::new(&expression, zone)))
     }
 }
 

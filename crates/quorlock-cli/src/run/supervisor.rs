@@ -10,7 +10,7 @@ use std::os::unix::net::UnixStream;
 use std::pin::pin;
 use std::time::Duration;
 
-use quorlock::seam::history::Ending;
+use quorlock::seam::cli::history::Ending;
 use quorlock::{Guard, Redlock};
 use rustix::process::Signal;
 use tokio::task::yield_now;
@@ -110,7 +110,7 @@ impl Supervisor {
         // Let a nested `quorlock` ask this process for its client ID and settings. If this fails,
         // the command can still run, so ignore the error.
         let _ = serve_info(&valid_until.command, &redlock, &self.callers, &self.withheld);
-        if let Some(outcome) = self.wait_until_due().await {
+        if let Err(outcome) = self.wait_until_due().await {
             self.exit(outcome).await;
             return Ok(());
         }
@@ -155,7 +155,7 @@ impl Supervisor {
         events: &EventWatcher,
     ) -> Result<Granted, Outcome> {
         let Self { args, callers, listener, .. } = self;
-        let mut is_late = pin!(args.once.is_late());
+        let mut is_late = pin!(args.run.is_late());
         let failure = loop {
             // A suspended job leaves the queue, because it would hold the lock without running.
             listener.until_suspended(false).await?;
@@ -176,13 +176,14 @@ impl Supervisor {
         Err(if failure.is(Code::Held) { report_held(args) } else { report_failure(failure) })
     }
 
-    /// Sleeps if a scheduled job was started early. Returns an outcome if the job must not run.
-    async fn wait_until_due(&mut self) -> Option<Outcome> {
-        tokio::select! {
+    /// Chooses the run, and sleeps if it is not due yet. Fails if the job must not run.
+    async fn wait_until_due(&mut self) -> Result<(), Outcome> {
+        *self.args.run = tokio::select! {
             biased;
-            due = self.args.once.wait_until_due(self.args.force) => due.err().map(report_failure),
-            outcome = self.listener.cancelled() => Some(outcome),
-        }
+            run = self.args.once.wait_until_due(self.args.force) => run.map_err(report_failure)?,
+            outcome = self.listener.cancelled() => return Err(outcome),
+        };
+        Ok(())
     }
 
     /// Runs the command and then releases the lock.
@@ -234,7 +235,7 @@ impl Supervisor {
                 exit.into()
             }
             Ok(Ok(CommandExit::Exited(0)))
-                if self.args.once.label().is_some() && lock.guard.is_valid() =>
+                if self.args.run.label().is_some() && lock.guard.is_valid() =>
             {
                 self.record(&lock.guard).await;
                 // The job has succeeded even if the lock has expired in the meantime.
@@ -268,11 +269,11 @@ impl Supervisor {
     /// Writes the completion record of a run-once job. If the write fails, the exit status still
     /// reports success, because a failure status would make a scheduler repeat the job.
     async fn record(&mut self, guard: &Guard) {
-        let Some(label) = self.args.once.label() else { return };
+        let Some(label) = self.args.run.label() else { return };
         let why = tokio::select! {
             biased;
             // Polled first, so that the record is sent even if a signal is already pending.
-            recorded = self.args.once.record(guard, &self.args.command) => match recorded {
+            recorded = self.args.run.record(guard, &self.args.command) => match recorded {
                 Ok(()) => return,
                 Err(error) => describe(&error),
             },

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use quorlock::seam::schedule::Expression;
+use quorlock::seam::cli::schedule::Expression;
 
 /// How many of this process's ancestors are examined to find the scheduler.
 const MAX_ANCESTORS: usize = 8;
@@ -75,7 +75,7 @@ fn is_busybox_crond(pid: &str) -> bool {
 mod tests {
     use jiff::tz::TimeZone;
     use jiff::{SignedDuration, Timestamp};
-    use quorlock::seam::schedule::Schedule;
+    use quorlock::seam::cli::schedule::Schedule;
 
     use super::*;
 

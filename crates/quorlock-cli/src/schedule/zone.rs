@@ -6,7 +6,7 @@ use std::{env, fs};
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use quorlock::seam::schedule::{Expression, MAX_EARLY, Schedule, named_zone, restore_zone};
+use quorlock::seam::cli::schedule::{Expression, MAX_EARLY, Schedule, named_zone, restore_zone};
 
 const LOCALTIME: &str = "/etc/localtime";
 

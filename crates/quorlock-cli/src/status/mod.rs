@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::future::{join_all, try_join_all};
-use quorlock::seam::Cause;
+use quorlock::seam::cli::Cause;
 use quorlock::{Error, Holder, Holders, NodeErrorKind, NodeStatus, Redlock, Resources};
 use serde_json::json;
 use tokio::time::timeout;

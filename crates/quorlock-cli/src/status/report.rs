@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use quorlock::seam::MAX_RESOURCES;
-use quorlock::seam::history::MAX_ATTEMPTS;
-use quorlock::seam::schedule::Completion;
+use quorlock::seam::cli::MAX_RESOURCES;
+use quorlock::seam::cli::history::MAX_ATTEMPTS;
+use quorlock::seam::cli::schedule::Completion;
 use quorlock::{Error, Holder, Holders, Redlock, Success};
 use serde_json::{Value, json};
 

@@ -52,7 +52,7 @@ impl GroupModel {
     }
 
     /// Returns whether a quarantined group's reply to a renewal counts. The lease has `left` ticks,
-    /// and the key had `found`. This corresponds to `crates/quorlock/src/hold/audit.rs`.
+    /// and the key had `found`. This corresponds to `crates/quorlock/src/lock/hold/audit.rs`.
     fn passes_audit(&self, baseline: u8, left: u8, found: u8) -> bool {
         let is_old = !self.rules.distrusts_old_keys && found <= left + THIRD;
         baseline > 0 || left > THIRD || is_old

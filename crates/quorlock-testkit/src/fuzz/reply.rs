@@ -84,10 +84,10 @@ fn meaning(reply: &Reply) -> Meaning {
 fn expected(verb: Verb, bytes: &[u8]) -> Meaning {
     let Some((kind, line, rest)) = first_line(bytes) else { return Meaning::Failed };
     match (verb, kind, number(line)) {
-        (Verb::Acquire | Verb::Record, b'+', _) if line == "OK" => Meaning::Granted,
-        (Verb::Look, b'_', _) => Meaning::Found,
-        (Verb::Look, b'$' | b'*' | b'~', Some(..0)) => Meaning::Found,
-        (Verb::Look, b'$', _) if is_bulk_string(bytes) => Meaning::Found,
+        (Verb::Acquire | Verb::WriteRecord, b'+', _) if line == "OK" => Meaning::Granted,
+        (Verb::ReadRecord, b'_', _) => Meaning::Found,
+        (Verb::ReadRecord, b'$' | b'*' | b'~', Some(..0)) => Meaning::Found,
+        (Verb::ReadRecord, b'$', _) if is_bulk_string(bytes) => Meaning::Found,
         (Verb::Acquire, b'_', _) => Meaning::Denied,
         (Verb::Acquire, b'$' | b'*' | b'~', Some(..0)) => Meaning::Denied,
         (Verb::Certify | Verb::Repair, b':', Some(1)) => Meaning::Granted,
@@ -99,7 +99,7 @@ fn expected(verb: Verb, bytes: &[u8]) -> Meaning {
             Some([-1, _]) => Meaning::HeldByAnother,
             _ => Meaning::Failed,
         },
-        (Verb::Release | Verb::Undo | Verb::LetIn, b':', Some(1)) => Meaning::Released,
+        (Verb::Release | Verb::Undo | Verb::AdmitReaders, b':', Some(1)) => Meaning::Released,
         (Verb::Dequeue { .. } | Verb::DropPriority, b':', Some(1)) => Meaning::Released,
         (Verb::Enqueue { .. }, b'*', Some(6)) => match numbers::<6>(rest) {
             Some([0..=2, 0..=3, 0 | 1, 0 | 1, (0..), (0..)]) => Meaning::Queued,

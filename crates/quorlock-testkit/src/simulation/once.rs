@@ -1,4 +1,4 @@
-//! The workload that checks `run_once`, which must succeed only once per run ID (G9).
+//! The workload that checks that a job succeeds only once per run ID (G9).
 
 use std::future::pending;
 use std::pin::pin;
@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorlock::Error;
+use quorlock::seam::cli::job::Policy;
+use quorlock::seam::run_job_with_policy;
 use tokio::time::sleep;
 
 use super::fault::Kind;
@@ -16,8 +18,17 @@ use super::worker::{MS, Worker, request_timeout};
 /// The number of seconds after which a new run ID becomes the latest one.
 const RUN_ID_PERIOD_SECS: u64 = 2;
 
-/// The result of `run_once`, or `None` if the call was canceled.
+/// The result of a job, or `None` if the call was canceled.
 type Outcome = Option<Result<Option<Result<(), ()>>, Error>>;
+
+/// The callers of `job::claim`, which handle faults in different ways.
+#[derive(Clone, Copy, Default)]
+enum Caller {
+    #[default]
+    RunJob,
+    Scheduler,
+    Cli,
+}
 
 /// One run of a job.
 pub(super) struct Job {
@@ -26,6 +37,7 @@ pub(super) struct Job {
     wait: Duration,
     work_time: Duration,
     succeeds: bool,
+    caller: Caller,
     /// If set, the call is canceled after this long.
     cancel: Option<Duration>,
 }
@@ -33,7 +45,24 @@ pub(super) struct Job {
 impl Job {
     /// Creates a job that succeeds and is never canceled.
     pub(super) fn new(run_id: String, ttl: Duration, wait: Duration) -> Self {
-        Self { run_id, ttl, wait, work_time: Duration::ZERO, succeeds: true, cancel: None }
+        Self {
+            run_id,
+            ttl,
+            wait,
+            work_time: Duration::ZERO,
+            succeeds: true,
+            caller: Caller::RunJob,
+            cancel: None,
+        }
+    }
+
+    /// Returns the caller's policy, or `None` for `run_job`, which chooses its own.
+    fn policy(&self) -> Option<Policy> {
+        match self.caller {
+            Caller::RunJob => None,
+            Caller::Scheduler => Some(Policy::for_scheduler()),
+            Caller::Cli => Some(Policy::for_cli(2 * self.wait, Some(self.wait), MS)),
+        }
     }
 }
 
@@ -55,7 +84,8 @@ impl Worker {
                     .then(|| dice.millis(0, 500)),
                 ..Job::new(run_id.to_string(), ttl, dice.millis(0, 4_000))
             };
-            self.run_job(&job).await;
+            let caller = dice.pick(&[Caller::RunJob, Caller::Scheduler, Caller::Cli]);
+            self.run_job(&Job { caller: caller.unwrap_or_default(), ..job }).await;
         }
     }
 
@@ -90,11 +120,13 @@ impl Worker {
             pending().await
         };
         let request = self.redlock.lock(JOB).ttl(job.ttl).wait_for(job.wait);
-        #[expect(
-            deprecated,
-            reason = "`run_job` would wait out quarantines, and so run fewer jobs"
-        )]
-        let mut run = pin!(request.run_once(run_id, work));
+        let mut run = pin!(async {
+            let outcome = match job.policy() {
+                None => request.run_job(run_id, work).await?,
+                Some(policy) => run_job_with_policy(request, run_id.clone(), policy, work).await?,
+            };
+            Ok(outcome.into_result().transpose())
+        });
         let outcome = tokio::select! {
             biased;
             outcome = &mut run => Some(outcome),

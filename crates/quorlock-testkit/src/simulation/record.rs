@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use quorlock::seam::token_of;
+use quorlock::seam::lock_value_of;
 use quorlock::{Event, Guard, Observer, Resources};
 use tokio::time::Instant;
 
@@ -227,7 +227,7 @@ impl Record {
         let held = Held {
             client,
             process: process.clone(),
-            lock_value: token_of(guard).into(),
+            lock_value: lock_value_of(guard).into(),
             resources,
             attempts: attempts.to_vec(),
             recorder: recorder.clone(),

@@ -4,12 +4,10 @@ use crate::blocking::handle::{
     Blocking, BlockingGuard, BlockingLockRequest, BlockingTryLockRequest, wait,
 };
 use crate::error::Error;
-use crate::guard::Guard;
-use crate::guard::kinds::Fenced;
-use crate::request::Request;
-use crate::work::outcome::JobOutcome;
-use crate::work::quarantine::JobKind;
-use crate::work::{JobGuard, Once};
+use crate::handle::request::Request;
+use crate::job::attempt::{JobOutcome, RunRequest};
+use crate::job::claim::JobKind;
+use crate::lock::guard::kinds::Fenced;
 
 impl BlockingLockRequest {
     /// Calls `work` while holding the lock, unless the job has already succeeded for the run ID
@@ -125,47 +123,42 @@ impl Fenced<BlockingTryLockRequest> {
     }
 }
 
-fn run_plain<R, O: Into<Option<Guard>>, T, E>(
+fn run_plain<R, T, E>(
     request: Blocking<Request<R>>,
     label: String,
     kind: JobKind,
     work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
-) -> Result<JobOutcome<T, E>, Error>
-where
-    Request<R>: IntoFuture<Output = Result<O, Error>>,
-{
-    let once = Once::new(&request.plain.options, label, kind)?;
-    run(once, request, |guard: BlockingGuard| (work(&guard), guard))
+) -> Result<JobOutcome<T, E>, Error> {
+    let Blocking { plain, thread } = request;
+    let plain = RunRequest::new(plain.options, label, kind)?;
+    run(Blocking { plain, thread }, |guard| Ok((work(&guard), guard)))
 }
 
-fn run_fenced<R, O: Into<Option<Fenced<Guard>>>, T, E>(
+fn run_fenced<R, T, E>(
     request: Blocking<Request<R>>,
     label: String,
     kind: JobKind,
     work: impl FnOnce(&Fenced<BlockingGuard>) -> Result<T, E>,
-) -> Result<JobOutcome<T, E>, Error>
-where
-    Fenced<Request<R>>: IntoFuture<Output = Result<O, Error>>,
-{
-    let once = Once::new(&request.plain.options, label, kind)?;
+) -> Result<JobOutcome<T, E>, Error> {
     let Blocking { plain, thread } = request;
-    run(once, Blocking { plain: Fenced { plain, token: () }, thread }, |guard| {
-        let guard = Fenced::blocking(guard);
-        (work(&guard), guard.plain)
+    let plain = RunRequest::new(plain.options.fenced(), label, kind)?;
+    run(Blocking { plain, thread }, |guard| {
+        let token = guard.plain.token()?;
+        let guard = Fenced { plain: guard, token };
+        Ok((work(&guard), guard.plain))
     })
 }
 
 /// Runs the whole job. `work` receives the guard, and returns it along with its own output.
-fn run<G: JobGuard, O: Into<Option<G>>, T, E>(
-    once: Once,
-    request: Blocking<impl IntoFuture<Output = Result<O, Error>> + Clone>,
-    work: impl FnOnce(Blocking<G>) -> (Result<T, E>, BlockingGuard),
+fn run<T, E>(
+    request: Blocking<RunRequest>,
+    work: impl FnOnce(BlockingGuard) -> Result<(Result<T, E>, BlockingGuard), Error>,
 ) -> Result<JobOutcome<T, E>, Error> {
-    let Blocking { plain, thread } = request.then(|request| once.begin(request))?;
+    let Blocking { plain, thread } = request.then(RunRequest::begin)?;
     let (running, guard) = match plain {
         Ok(started) => started,
         Err(skip) => return Ok(skip.into()),
     };
-    let (output, guard) = work(Blocking { plain: guard, thread });
+    let (output, guard) = work(Blocking { plain: guard, thread })?;
     wait(&guard.thread, running.end(guard.plain, output))
 }

@@ -8,16 +8,17 @@ use crate::blocking::handle::{
     BlockingTryLockRequest, BlockingTryReadRequest, wait,
 };
 use crate::error::{Error, LostReason};
-use crate::guard::Guard;
-use crate::guard::kinds::{Fenced, ReadGuard};
-use crate::hold::renewer::AutoExtend;
-use crate::lease::Lease;
-use crate::quorum::fencing::FencingToken;
-use crate::release_report::ReleaseReport;
-use crate::request::{
-    LockRequest, ReadRequest, Request, RequestOptions, TryLockRequest, TryReadRequest,
-    common_setters, exclusive_setters, wait_for_setter,
+use crate::handle::options::RequestOptions;
+use crate::handle::request::{
+    LockRequest, ReadRequest, Request, TryLockRequest, TryReadRequest, common_setters,
+    exclusive_setters, wait_for_setter,
 };
+use crate::lock::guard::Guard;
+use crate::lock::guard::kinds::{Fenced, ReadGuard};
+use crate::lock::hold::renewer::AutoExtend;
+use crate::lock::lease::Lease;
+use crate::lock::release::ReleaseReport;
+use crate::quorum::fencing::FencingToken;
 
 impl<T> Blocking<Request<T>> {
     fn options(&mut self) -> &mut RequestOptions {

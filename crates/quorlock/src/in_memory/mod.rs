@@ -9,18 +9,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use self::store::{MemoryNode, Store};
-use crate::builder::Builder;
-use crate::client::Client;
+use crate::handle::Redlock;
+use crate::handle::builder::Builder;
+use crate::lock::client::Client;
+use crate::lock::wait::local_queue::LocalQueues;
 use crate::observe::EventSink;
 use crate::quorum::Nodes;
 use crate::quorum::node::Node;
-use crate::redlock::Redlock;
+use crate::quorum::settings::Settings;
 use crate::resources::Resources;
 use crate::runtime::Entropy;
 use crate::runtime::clock::{Clock, TokioSpawner};
 use crate::runtime::event_loop::WriteCoalescer;
-use crate::settings::Settings;
-use crate::wait::local_queue::LocalQueues;
 
 impl Redlock {
     /// Creates a handle that keeps its locks in memory and needs no servers.

@@ -15,10 +15,10 @@ use uuid::fmt::Hyphenated;
 use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::holders::{Holder, Listing};
 use crate::in_memory::clock::MemoryClock;
-use crate::node_status::NodeStatus;
 use crate::quorum::fencing::retention;
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, writer_intent_key};
 use crate::quorum::node::{Found, HolderId, KeyWatch, Node, OnDataLoss, ReplyTo};
+use crate::quorum::node_status::NodeStatus;
 use crate::quorum::notice::QueueId;
 use crate::quorum::queue::{Claimant, QueueState};
 use crate::resources::Name;
@@ -241,9 +241,9 @@ impl Keyspace {
             Verb::Release | Verb::Undo | Verb::Expire { .. } => {
                 return self.release(request, now);
             }
-            verb @ (Verb::HoldBack { .. } | Verb::LetIn) => {
+            verb @ (Verb::HoldBack { .. } | Verb::AdmitReaders) => {
                 keys.iter().for_each(|key| self.update_intent(key, request, now));
-                if verb != Verb::LetIn {
+                if verb != Verb::AdmitReaders {
                     Reply::Granted
                 } else {
                     changed = keys.iter().map(writer_intent_key).collect();
@@ -257,12 +257,12 @@ impl Keyspace {
                 Reply::Priority { claimant: Claimant::Nobody, spread_ms: 0 }
             }
             Verb::Dequeue { .. } | Verb::DropPriority => Reply::Released { deleted: 0, others: 0 },
-            Verb::Look => {
+            Verb::ReadRecord => {
                 let record = keys.first().and_then(|key| self.records.get(key));
                 let record = record.filter(|(_, until)| now <= *until);
                 Reply::Found(record.map(|(record, _)| Arc::clone(record)))
             }
-            Verb::Record => {
+            Verb::WriteRecord => {
                 let record = (Arc::new(request.lock_value()), now + millis(request.ttl));
                 keys.iter().for_each(|key| _ = self.records.insert(key.clone(), record.clone()));
                 Reply::Granted
@@ -376,7 +376,7 @@ impl Keyspace {
         let writer = request.lock_value();
         let access =
             |key| self.locks.get(key).filter(|it| !it.grants.is_empty()).map(|it| it.access);
-        if request.verb == Verb::LetIn {
+        if request.verb == Verb::AdmitReaders {
             if self.intents.get(&name).is_some_and(|intent| intent.writer == writer) {
                 self.intents.remove(&name);
             }

@@ -9,7 +9,7 @@ use futures::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{Error, LostReason};
-use crate::request::LockRequest;
+use crate::handle::request::LockRequest;
 
 use super::*;
 

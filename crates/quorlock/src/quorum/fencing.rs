@@ -177,7 +177,6 @@ impl fmt::Display for FencingToken {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

@@ -203,7 +203,6 @@ impl fmt::Debug for Label {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

@@ -80,11 +80,11 @@ pub enum Verb {
         needs_all: bool,
     },
     /// Deletes this writer's writer-intent key, because the writer has stopped waiting.
-    LetIn,
+    AdmitReaders,
     /// Reads a completion record with `GET key`.
-    Look,
+    ReadRecord,
     /// Writes a completion record with `SET key record PX ttl`.
-    Record,
+    WriteRecord,
 }
 
 impl Verb {
@@ -97,7 +97,7 @@ impl Verb {
                 | Self::Expire { .. }
                 | Self::Dequeue { .. }
                 | Self::DropPriority
-                | Self::LetIn
+                | Self::AdmitReaders
         )
     }
 
@@ -117,7 +117,7 @@ impl Verb {
     /// Returns `true` if the request is resent until the node confirms it. This applies to releases
     /// and to writes of completion records.
     pub fn needs_confirmation(self) -> bool {
-        self.is_release() || self == Self::Record
+        self.is_release() || self == Self::WriteRecord
     }
 }
 
@@ -163,7 +163,7 @@ pub(crate) struct NodeRequest {
     pub(crate) lock_value: Arc<LockValue>,
     pub(crate) ttl: Duration,
     pub(crate) fence: Option<Fence>,
-    /// The completion record to write, for [`Verb::Record`].
+    /// The completion record to write, for [`Verb::WriteRecord`].
     pub(crate) record: Option<Arc<String>>,
     pub(crate) time_limit: Duration,
     /// When the request was created. The `ttl` of a release is measured from this time.
@@ -208,7 +208,7 @@ impl NodeRequest {
     /// Returns how long the request is worth resending to a node that has not confirmed it. For a
     /// release, this is the time until its keys expire anyway.
     pub(crate) fn pending_for(&self) -> Duration {
-        if self.verb == Verb::Record { RECORD_RETRY_PERIOD } else { self.ttl }
+        if self.verb == Verb::WriteRecord { RECORD_RETRY_PERIOD } else { self.ttl }
     }
 
     /// Returns `true` if the request must not be sent because the release of its lock has already
@@ -223,7 +223,7 @@ impl NodeRequest {
 pub enum Reply {
     /// The request succeeded. After an acquire or a repair, every key contains the lock value.
     /// After [`Verb::Certify`], every counter also equals the fencing token. After
-    /// [`Verb::Record`], the completion record is stored.
+    /// [`Verb::WriteRecord`], the completion record is stored.
     Granted,
     /// A fenced acquire succeeded. Every key contains the lock value, and every fencing counter
     /// equals this number.
@@ -271,7 +271,7 @@ pub enum Reply {
         /// Whether any of these keys has no expiry, which means that it is not a lock.
         is_foreign: bool,
     },
-    /// The completion record if it exists, in reply to [`Verb::Look`].
+    /// The completion record if it exists, in reply to [`Verb::ReadRecord`].
     Found(Option<Arc<String>>),
     /// The node returned an error or did not reply.
     Failed(Failure),

@@ -11,16 +11,18 @@
 //! 3. The closure records the reply in a [`Ballot`] and stops waiting as soon as the ballot has a
 //!    [`Verdict`]. A slow or dead minority therefore does not delay the round.
 
-pub(crate) mod completion;
 pub(crate) mod fencing;
-pub(crate) mod history;
+pub(crate) mod history_store;
 pub(crate) mod lock_value;
 pub(crate) mod membership;
 pub(crate) mod message;
 pub(crate) mod node;
+pub(crate) mod node_status;
 pub(crate) mod notice;
 pub(crate) mod queue;
 pub(crate) mod retakes;
+pub(crate) mod retry;
+pub(crate) mod settings;
 pub(crate) mod spec;
 pub(crate) mod verdict;
 

@@ -30,7 +30,7 @@ const PRUNE_THRESHOLD: usize = 256;
 
 /// What a request for a lock has to do because it is a retake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Duty {
+pub(crate) enum RetakeAction {
     Nothing,
     /// Check for waiters in the background, and call [`Retakes::note_waiter`] if there are any.
     Check,
@@ -73,30 +73,30 @@ impl Retakes {
         lock(&self.0).releases[index_of(keys)] = Some(release);
     }
 
-    /// Records a request for `keys`, and returns its duty.
-    pub(crate) fn note_request(&self, keys: &Keys, now: Instant) -> Duty {
+    /// Records a request for `keys`, and returns what it must do for waiting calls.
+    pub(crate) fn note_request(&self, keys: &Keys, now: Instant) -> RetakeAction {
         let mut state = lock(&self.0);
-        let Some(release) = &state.releases[index_of(keys)] else { return Duty::Nothing };
+        let Some(release) = &state.releases[index_of(keys)] else { return RetakeAction::Nothing };
         let Release { held_since, at, .. } = *release;
         if *release.keys != *keys.as_slice() || now.saturating_duration_since(at) > RETAKE_WITHIN {
-            return Duty::Nothing;
+            return RetakeAction::Nothing;
         }
         let Some(streak) = state.streaks.get_mut(keys.as_slice()) else {
             state.streak(keys, now);
             return match at.saturating_duration_since(held_since) {
-                hold if hold >= FIRST_CHECK_AFTER => Duty::Check,
-                hold if hold >= LONG_HOLD => Duty::CheckWithoutQueue,
-                _ => Duty::Nothing,
+                hold if hold >= FIRST_CHECK_AFTER => RetakeAction::Check,
+                hold if hold >= LONG_HOLD => RetakeAction::CheckWithoutQueue,
+                _ => RetakeAction::Nothing,
             };
         };
         if std::mem::take(&mut streak.has_waiter) {
-            return Duty::Yield;
+            return RetakeAction::Yield;
         }
         if now < streak.check_at {
-            return Duty::Nothing;
+            return RetakeAction::Nothing;
         }
         streak.check_at = saturating_add(now, CHECK_INTERVAL);
-        Duty::Check
+        RetakeAction::Check
     }
 
     /// Makes the next retake of `keys` yield, however long the lock is held until then.
@@ -133,7 +133,7 @@ mod tests {
         Keys::parse(name.into(), "").unwrap()
     }
 
-    fn retake(retakes: &Retakes, name: &str, now: Instant) -> Duty {
+    fn retake(retakes: &Retakes, name: &str, now: Instant) -> RetakeAction {
         retakes.note_release(&keys(name), now, now);
         retakes.note_request(&keys(name), now)
     }
@@ -141,21 +141,21 @@ mod tests {
     #[test]
     fn a_loop_checks_after_two_seconds_and_then_once_per_second() {
         let (retakes, start) = (Retakes::default(), SystemClock.now());
-        let checks =
-            (0..50).filter(|it| retake(&retakes, "a", start + *it * 100 * MS) == Duty::Check);
+        let checks = (0..50)
+            .filter(|it| retake(&retakes, "a", start + *it * 100 * MS) == RetakeAction::Check);
         assert_eq!(checks.collect::<Vec<_>>(), [20, 30, 40]);
     }
 
     #[test]
     fn the_first_retake_after_a_long_hold_checks() {
-        for (hold, duty) in [
-            (LONG_HOLD - MS, Duty::Nothing),
-            (LONG_HOLD, Duty::CheckWithoutQueue),
-            (FIRST_CHECK_AFTER, Duty::Check),
+        for (hold, action) in [
+            (LONG_HOLD - MS, RetakeAction::Nothing),
+            (LONG_HOLD, RetakeAction::CheckWithoutQueue),
+            (FIRST_CHECK_AFTER, RetakeAction::Check),
         ] {
             let (retakes, start) = (Retakes::default(), SystemClock.now());
             retakes.note_release(&keys("a"), start, start + hold);
-            assert_eq!(retakes.note_request(&keys("a"), start + hold), duty);
+            assert_eq!(retakes.note_request(&keys("a"), start + hold), action);
         }
     }
 
@@ -165,8 +165,11 @@ mod tests {
         retake(&retakes, "a", start);
         let released = start + FIRST_CHECK_AFTER;
         retakes.note_release(&keys("a"), released, released);
-        assert_eq!(retakes.note_request(&keys("a"), released + RETAKE_WITHIN + MS), Duty::Nothing);
-        assert_eq!(retakes.note_request(&keys("a"), released + RETAKE_WITHIN), Duty::Check);
+        assert_eq!(
+            retakes.note_request(&keys("a"), released + RETAKE_WITHIN + MS),
+            RetakeAction::Nothing
+        );
+        assert_eq!(retakes.note_request(&keys("a"), released + RETAKE_WITHIN), RetakeAction::Check);
     }
 
     #[test]
@@ -174,7 +177,10 @@ mod tests {
         let (retakes, start) = (Retakes::default(), SystemClock.now());
         retakes.note_waiter(&keys("a"), start);
         let later = start + 3_600_000 * MS;
-        assert_eq!([(); 2].map(|()| retake(&retakes, "a", later)), [Duty::Yield, Duty::Check]);
+        assert_eq!(
+            [(); 2].map(|()| retake(&retakes, "a", later)),
+            [RetakeAction::Yield, RetakeAction::Check]
+        );
     }
 
     #[test]

@@ -14,6 +14,7 @@ use crate::error::invalid_input::InvalidInput;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, Fence, Reply, Verb};
 use crate::quorum::queue::Waiting;
+use crate::quorum::settings::Settings;
 use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::address::{Address, parse_addresses};
 use crate::redis_node::group::roll_call::{RollCall, Roster};
@@ -24,7 +25,6 @@ use crate::redis_node::protocol::reply::Outcome;
 use crate::redis_node::wire::pipeline::decoder::Decoder;
 use crate::resources::{Keys, Resources};
 use crate::runtime::clock::{Clock, SystemClock};
-use crate::settings::Settings;
 
 /// The result of interpreting a node's bytes as the reply to one kind of request.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ type Request = (Verb, Option<Fence>, Access);
 pub fn replies(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
     let expire = Verb::Expire { within_ms: 1 };
     let held = [Verb::Acquire, Verb::Extend, Verb::Repair, Verb::Release, Verb::Undo, expire];
-    let plain = held.into_iter().chain([Verb::Look, Verb::Record]);
+    let plain = held.into_iter().chain([Verb::ReadRecord, Verb::WriteRecord]);
     let plain = plain.map(|verb| (verb, None, Access::Exclusive));
     let fenced = [
         (Verb::Acquire, Some(Fence::Count(1)), Access::Exclusive),
@@ -96,7 +96,7 @@ pub fn replies_to_readers(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
     let shared = shared.map(|verb| (verb, None, Access::Shared));
     let waiting = [
         Verb::HoldBack { needs_all: false },
-        Verb::LetIn,
+        Verb::AdmitReaders,
         Verb::Enqueue { waited_us: 0, call: Waiting::default() },
         Verb::Dequeue { successor_waited_us: 0 },
         Verb::Assign { slots: 0 },

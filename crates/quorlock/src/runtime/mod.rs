@@ -172,7 +172,6 @@ impl std::fmt::Debug for Entropy {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

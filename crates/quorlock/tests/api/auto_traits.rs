@@ -196,7 +196,7 @@ fn leases_and_fencing_tokens_are_serializable() {
 #[test]
 fn no_public_type_is_missing() {
     let tests = include_str!("auto_traits.rs");
-    let (root, _) = include_str!("../../src/lib.rs").split_once("pub mod seam").unwrap();
+    let root = include_str!("../../src/lib.rs");
     let exports = root.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next());
     // A renaming export is a deprecated alias of a type that is also exported under its own name.
     let exports = exports.filter(|export| !export.contains(" as "));

@@ -6,7 +6,7 @@ use quorlock::NodeErrorKind::{
     self, Cluster, ConfigMismatch, Disconnected, Down, Misconfigured, NoAnswer, Refused, Replica,
     SameServer, Unclear,
 };
-use quorlock::seam::Cause;
+use quorlock::seam::cli::Cause;
 use quorlock::tools::{Address, parse_addresses};
 
 use crate::config::Access;

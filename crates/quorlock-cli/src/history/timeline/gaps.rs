@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-use quorlock::seam::history::Plan;
-use quorlock::seam::schedule::{Run, Schedule};
+use quorlock::seam::cli::history::Plan;
+use quorlock::seam::cli::schedule::{Run, Schedule};
 
 use crate::history::timeline::row::Row;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use quorlock::Success;
-use quorlock::seam::history::{Attempt, Ending};
+use quorlock::seam::cli::history::{Attempt, Ending};
 
 /// The outcome of an attempt, or of a run without one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use quorlock::seam::history::Plan;
+use quorlock::seam::cli::history::Plan;
 
 use crate::history::timeline::Timeline;
 use crate::history::timeline::gaps::MAX_MISSED;

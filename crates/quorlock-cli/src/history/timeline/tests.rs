@@ -1,6 +1,6 @@
 //! Tests the conclusions that are drawn from a job's attempts, holders and completion records.
 
-use quorlock::seam::history::Ending;
+use quorlock::seam::cli::history::Ending;
 use quorlock::{Error, InMemory, Redlock};
 
 use super::*;

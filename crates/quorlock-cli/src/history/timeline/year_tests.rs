@@ -6,8 +6,8 @@ use std::time::Duration;
 use jiff::civil::{Date, date};
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
-use quorlock::seam::history::{Attempts, Ending};
-use quorlock::seam::schedule::{Expression, MAX_EARLY, Run, Schedule, Start, named_zone};
+use quorlock::seam::cli::history::{Attempts, Ending};
+use quorlock::seam::cli::schedule::{Expression, MAX_EARLY, Run, Schedule, Start, named_zone};
 use quorlock_testkit::scaled;
 
 use super::tests::attempt;

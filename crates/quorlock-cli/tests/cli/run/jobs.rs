@@ -3,8 +3,8 @@
 use std::process::Stdio;
 
 use jiff::Timestamp;
-use quorlock::seam::MAX_KEY_BYTES;
-use quorlock::seam::history::{MAX_JOBS, MAX_UNSCHEDULED_JOBS};
+use quorlock::seam::cli::MAX_KEY_BYTES;
+use quorlock::seam::cli::history::{MAX_JOBS, MAX_UNSCHEDULED_JOBS};
 use quorlock_testkit::skip;
 
 use super::history::{hourly_entry, job_row, json_lines, outcomes, quorlock};

@@ -128,7 +128,7 @@ impl Keyspace {
                 self.certify(keys, lock_value, granted, to, counters_until)
             }
             (Verb::Certify, _) => Reply::Denied,
-            (Verb::HoldBack { .. } | Verb::LetIn, _) => self.hold_back(request, now),
+            (Verb::HoldBack { .. } | Verb::AdmitReaders, _) => self.hold_back(request, now),
             (Verb::Extend, _) => self.extend(keys, lock_value, now, now + ttl),
             (Verb::Repair, _) => self.repair(keys, lock_value, now + ttl),
             (Verb::Release | Verb::Undo, _) => self.release(verb, keys, lock_value),
@@ -352,7 +352,7 @@ impl Keyspace {
         released(request.verb, deleted, &others)
     }
 
-    /// Blocks new readers (`HoldBack`), or lifts this writer's block (`LetIn`).
+    /// Blocks new readers (`HoldBack`), or lifts this writer's block (`AdmitReaders`).
     pub(super) fn hold_back(&mut self, request: &Request<'_>, now: i64) -> Reply {
         let own: Vec<u8> =
             request.lock_value.bytes().rev().take(16).map(|byte| b'0' + byte % 10).collect();
@@ -361,7 +361,7 @@ impl Keyspace {
             .keys
             .iter()
             .any(|key| self.get(key, now).is_some_and(|it| !it.value.starts_with(READERS_PREFIX)));
-        let is_let_in = request.verb == Verb::LetIn;
+        let is_let_in = request.verb == Verb::AdmitReaders;
         let is_lifted =
             is_let_in || has_writer && request.verb == Verb::HoldBack { needs_all: true };
         let is_free = request.keys.iter().all(|key| self.get(key, now).is_none());

@@ -54,7 +54,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         Just(Verb::Release),
         Just(Verb::Undo),
         any::<bool>().prop_map(|needs_all| Verb::HoldBack { needs_all }),
-        Just(Verb::LetIn),
+        Just(Verb::AdmitReaders),
         (1..=50u64).prop_map(|within_ms| Verb::Expire { within_ms })
     ];
     // The library sorts the names of a multi-key lock, and `subsequence` preserves that order.
@@ -71,7 +71,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let request = (verb, keys, prop::sample::select(&LOCK_VALUES), 1..=50i64, access, fence)
         .prop_map(|(verb, keys, lock_value, ttl, access, fence)| match (verb, access) {
             // Read locks have no fencing tokens.
-            (Verb::Certify | Verb::HoldBack { .. } | Verb::LetIn, _) | (_, Access::Exclusive) => {
+            (Verb::Certify | Verb::HoldBack { .. } | Verb::AdmitReaders, _)
+            | (_, Access::Exclusive) => {
                 let (access, fence) = (Access::Exclusive, fence_of(verb, fence));
                 Step::Request { verb, keys, lock_value, ttl, access, fence }
             }
@@ -184,7 +185,7 @@ impl Pair {
         let script = match verb {
             _ if access == Access::Shared && verb.is_release() => text::LEAVE,
             _ if access == Access::Shared => text::READ,
-            Verb::HoldBack { .. } | Verb::LetIn => text::HOLD_BACK,
+            Verb::HoldBack { .. } | Verb::AdmitReaders => text::HOLD_BACK,
             Verb::Acquire if fence.is_some() => text::ACQUIRE_FENCED,
             Verb::Acquire => text::ACQUIRE,
             Verb::Certify => text::CERTIFY,
@@ -196,7 +197,7 @@ impl Pair {
         };
         let mut all_keys: Vec<_> = keys.iter().map(|key| key.as_str().to_owned()).collect();
         let auxiliary = match (verb, access) {
-            (Verb::HoldBack { .. } | Verb::LetIn, _) | (Verb::Acquire, Access::Shared) => {
+            (Verb::HoldBack { .. } | Verb::AdmitReaders, _) | (Verb::Acquire, Access::Shared) => {
                 Some("bar")
             }
             _ => fence.map(|_| "fence"),
@@ -211,7 +212,7 @@ impl Pair {
             Verb::Acquire | Verb::Extend | Verb::Repair => words.push(ttl),
             Verb::HoldBack { needs_all } => words.extend([ttl, u8::from(needs_all).to_string()]),
             Verb::Expire { within_ms } => words.push(within_ms.to_string()),
-            Verb::LetIn => words.push("0".to_owned()),
+            Verb::AdmitReaders => words.push("0".to_owned()),
             _ => {}
         }
         if access == Access::Shared && !verb.is_release() {
@@ -332,7 +333,7 @@ fn interpret_reply(request: &Request<'_>, reply: &Reply) -> seam::Reply {
             seam::Reply::HeldBack { left: Duration::from_millis(left.unsigned_abs()) }
         }
         (Verb::HoldBack { .. }, [1]) => seam::Reply::Granted,
-        (Verb::LetIn, [1]) => seam::Reply::Released { deleted: 0, others: 0 },
+        (Verb::AdmitReaders, [1]) => seam::Reply::Released { deleted: 0, others: 0 },
         // The node accepted the proposed fencing token.
         (Verb::Acquire, [1]) if request.fence.is_some() => match request.fence {
             Some(Fence::Count(proposal)) => seam::Reply::Counted(proposal),

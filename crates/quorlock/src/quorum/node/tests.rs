@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::task::{ArcWake, waker};
 
+use crate::lock::scripted::request;
 use crate::quorum::message::Verb;
-use crate::scripted::request;
 
 use super::*;
 

@@ -80,7 +80,7 @@ impl Dialer {
     ) -> Result<(Opened, NodeDriver), Failure> {
         let previous = self.node.previous_identity();
         let login = self.credentials.get().await?;
-        Attempt { dialer: self, previous, login, abort, route }.try_handshakes().await
+        ConnectAttempt { dialer: self, previous, login, abort, route }.try_handshakes().await
     }
 }
 
@@ -88,7 +88,7 @@ impl Dialer {
 type LatestRoute = Mutex<Option<Arc<Route>>>;
 
 /// One connection attempt.
-struct Attempt<'a> {
+struct ConnectAttempt<'a> {
     dialer: &'a Dialer,
     /// The node's previous connection, which this attempt has to kill.
     previous: Option<Identity>,
@@ -97,7 +97,7 @@ struct Attempt<'a> {
     route: &'a LatestRoute,
 }
 
-/// What [`Attempt::identify`] has found out.
+/// What [`ConnectAttempt::identify`] has found out.
 struct Identified {
     identity: Identity,
     /// Whether the previous connection may still deliver commands.
@@ -105,7 +105,7 @@ struct Identified {
     native: Option<NativeDelete>,
 }
 
-impl Attempt<'_> {
+impl ConnectAttempt<'_> {
     /// Connects with the fullest [`Handshake`] on which the server does not hang up. If it hangs up
     /// on all of them, the first of those failures is returned.
     async fn try_handshakes(&self) -> Result<(Opened, NodeDriver), Failure> {

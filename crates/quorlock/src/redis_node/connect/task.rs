@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::observe::Event;
+use crate::quorum::retry::Retry;
 use crate::redis_node::connect::attempts::first_of_attempts;
 use crate::redis_node::connect::handshake::Dialer;
 use crate::redis_node::core::NodeCore;
@@ -23,7 +24,6 @@ use crate::redis_node::group::gate::Gate;
 use crate::redis_node::protocol::values::words;
 use crate::redis_node::wire::in_flight::{InFlight, NodeDriver, NodePipeline};
 use crate::redis_node::wire::pipeline::REPLIES_PER_POLL;
-use crate::retry::Retry;
 use crate::runtime::clock::saturating_add;
 
 /// The backoff between connection attempts.

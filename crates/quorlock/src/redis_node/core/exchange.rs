@@ -50,6 +50,7 @@ use std::time::Duration;
 use crate::error::NodeErrorKind;
 use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::ReplyTo;
+use crate::quorum::retry::jittered;
 use crate::redis_node::core::eligibility::Step;
 use crate::redis_node::core::outbox::{EXPIRY_SLACK, MAX_IN_FLIGHT, Outbox, ReleaseState};
 use crate::redis_node::core::session::{Origin, Session};
@@ -57,7 +58,6 @@ use crate::redis_node::core::{Link, NodeCore, NodeState};
 use crate::redis_node::protocol::command::Form;
 use crate::redis_node::protocol::reply::{Outcome, is_invalid_fence_counter};
 use crate::redis_node::wire::in_flight::InFlight;
-use crate::retry::jittered;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
@@ -158,7 +158,8 @@ impl NodeCore {
         if session.is_idle() {
             self.busy.notify_one();
         }
-        if session.is_newcomer && !matches!(to.request().verb, Verb::Look | Verb::Record) {
+        if session.is_newcomer && !matches!(to.request().verb, Verb::ReadRecord | Verb::WriteRecord)
+        {
             session.announce_lock_use(&self.client_name);
         }
         session.push(to, form, release).err()
@@ -319,7 +320,7 @@ impl NodeState {
         let request = sent.to.request();
         // Reading a completion record and ordering waiting calls need separate ACL permissions, so
         // their replies prove nothing about the permissions for locks.
-        if request.verb == Verb::Look || request.verb.is_for_ordering() {
+        if request.verb == Verb::ReadRecord || request.verb.is_for_ordering() {
             return;
         }
         if let Reply::Failed(failure) = reply {

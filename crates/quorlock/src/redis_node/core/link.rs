@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::futures::OwnedNotified;
 
 use crate::error::{Failure, NodeError, NodeErrorKind};
-use crate::node_status::NodeStatus;
 use crate::observe::Event;
 use crate::quorum::message::Reply;
 use crate::quorum::node::{CONNECT_TIMEOUT, STALE_AFTER, Urgency};
+use crate::quorum::node_status::NodeStatus;
 use crate::redis_node::core::connection::{Connection, Identity, Opened};
 use crate::redis_node::core::eligibility::{Eligibility, Step};
 use crate::redis_node::core::exchange::Submission;

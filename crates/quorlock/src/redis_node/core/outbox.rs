@@ -233,10 +233,10 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
+    use crate::lock::scripted::request;
     use crate::quorum::message::{NodeRequest, Verb};
     use crate::quorum::node::WakePolicy;
     use crate::runtime::clock::{Clock, SystemClock};
-    use crate::scripted::request;
 
     thread_local! {
         /// How many times this thread has computed the expiry of a pending release.

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::error::{Failure, NodeError, NodeErrorKind};
-use crate::node_status::NodeStatus;
 use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::ReplyTo;
+use crate::quorum::node_status::NodeStatus;
 use crate::redis_node::core::connection::{Connection, Opened};
 use crate::redis_node::core::eligibility::{Eligibility, NodeCheck, Waiver, in_quarantine};
 use crate::redis_node::core::outbox::MAX_IN_FLIGHT;

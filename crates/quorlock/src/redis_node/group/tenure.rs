@@ -162,7 +162,7 @@ impl Pause {
     /// Returns whether a request may be sent during the pause. Releases and completion records
     /// cannot give anyone a lock.
     pub(crate) fn allows(verb: Verb) -> bool {
-        verb.needs_confirmation() || verb == Verb::Look
+        verb.needs_confirmation() || verb == Verb::ReadRecord
     }
 }
 
@@ -248,7 +248,7 @@ mod tests {
         for verb in [Verb::Acquire, Verb::Certify, Verb::Extend, Verb::Repair] {
             assert!(!Pause::allows(verb), "{verb:?}");
         }
-        for verb in [Verb::Release, Verb::Undo, Verb::Look, Verb::Record] {
+        for verb in [Verb::Release, Verb::Undo, Verb::ReadRecord, Verb::WriteRecord] {
             assert!(Pause::allows(verb), "{verb:?}");
         }
     }

@@ -7,40 +7,41 @@ use std::sync::Arc;
 use futures::FutureExt;
 use redis::{Cmd, Value};
 
-use crate::quorum::history::{
+use crate::quorum::history_store::{
     HistoryStore, JobKeys, PendingReply, ReadEntries, StoredEntry, WriteEntry,
 };
 use crate::redis_node::inquiry::Inquirer;
-use crate::redis_node::protocol::history;
+use crate::redis_node::protocol::history_commands;
 use crate::redis_node::protocol::values::flatten;
 
 impl HistoryStore for Inquirer {
     fn write(self: Arc<Self>, write: &WriteEntry<'_>) -> PendingReply<()> {
-        queue(self, history::write(write), drop)
+        queue(self, history_commands::write(write), drop)
     }
 
     fn read(self: Arc<Self>, read: &ReadEntries<'_>) -> PendingReply<Vec<StoredEntry>> {
-        queue(self, history::read(read), history::entries_in)
+        queue(self, history_commands::read(read), history_commands::entries_in)
     }
 
     fn names(self: Arc<Self>, index_key: &str, limit: usize) -> PendingReply<Vec<String>> {
         let index_key = index_key.to_owned();
-        let mut page = queue(Arc::clone(&self), history::names(&index_key, limit, None), identity);
+        let mut page =
+            queue(Arc::clone(&self), history_commands::names(&index_key, limit, None), identity);
         Box::pin(async move {
             let mut names = Vec::new();
             loop {
                 let reply = page.await?;
-                let last = history::last_name_of_full_page(&reply);
+                let last = history_commands::last_name_of_full_page(&reply);
                 names.extend(flatten(reply));
                 let Some(last) = last.filter(|_| names.len() < limit) else { return Ok(names) };
-                let command = history::names(&index_key, limit, Some(&last));
+                let command = history_commands::names(&index_key, limit, Some(&last));
                 page = queue(Arc::clone(&self), command, identity);
             }
         })
     }
 
     fn forget(self: Arc<Self>, job: &JobKeys<'_>) -> PendingReply<bool> {
-        queue(self, history::forget(job), history::was_known)
+        queue(self, history_commands::forget(job), history_commands::was_known)
     }
 }
 

@@ -41,6 +41,7 @@ use redis::{RedisResult, Value};
 use crate::error::{Failure, NodeErrorKind};
 use crate::observe::Event;
 use crate::quorum::membership::{Eviction, ExpectedMembership};
+use crate::quorum::settings::OtherMaxTtl;
 use crate::redis_node::address::Address;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::Connection;
@@ -61,7 +62,6 @@ use crate::redis_node::protocol::values::{read, text, words};
 use crate::redis_node::wire::in_flight::{NodePipeline, RecordView};
 use crate::redis_node::wire::tracking::{enable_tracking, track_next};
 use crate::runtime::clock::{millis, saturating_add};
-use crate::settings::OtherMaxTtl;
 
 /// The maximum number of tries in one check. If the record is still changing after that, the last
 /// result is used, and each acquire compares the record until the next check.

@@ -301,14 +301,14 @@ fn script_for(request: &NodeRequest, expected: Option<&ExpectedRecord>) -> Optio
     match request.verb {
         Verb::Acquire if request.fence.is_some() => Some(&loaded::ACQUIRE_FENCED),
         Verb::Acquire if request.keys().len() == 1 && expected.is_none() => None,
-        Verb::Look | Verb::Record => None,
+        Verb::ReadRecord | Verb::WriteRecord => None,
         Verb::Acquire => Some(&loaded::ACQUIRE),
         Verb::Certify => Some(&loaded::CERTIFY),
         Verb::Extend => Some(&loaded::EXTEND),
         Verb::Repair => Some(&loaded::REPAIR),
         Verb::Release | Verb::Undo => Some(&loaded::RELEASE),
         Verb::Expire { .. } => Some(&loaded::EXPIRE),
-        Verb::HoldBack { .. } | Verb::LetIn => Some(&loaded::HOLD_BACK),
+        Verb::HoldBack { .. } | Verb::AdmitReaders => Some(&loaded::HOLD_BACK),
         Verb::Enqueue { .. } | Verb::Dequeue { .. } => Some(&loaded::QUEUE),
         Verb::Assign { .. } => Some(&loaded::ASSIGN),
         Verb::CheckPriority { .. } | Verb::DropPriority => Some(&loaded::PRIORITY),
@@ -332,7 +332,7 @@ fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&Exp
     let ttl = millis(request.ttl);
     let Some(script) = script_for(request, expected) else {
         match (request.verb, &request.record) {
-            (Verb::Look, _) => cmd.arg("GET").arg(keys),
+            (Verb::ReadRecord, _) => cmd.arg("GET").arg(keys),
             (_, Some(record)) => cmd.arg("SET").arg(keys).arg(&**record).arg("PX").arg(ttl),
             _ => cmd.arg("SET").arg(keys).arg(lock_value).arg("NX").arg("PX").arg(ttl),
         };
@@ -371,7 +371,7 @@ fn write_arguments(
 ) {
     let keys = request.keys();
     let more_keys: Vec<_> = match request.verb {
-        Verb::HoldBack { .. } | Verb::LetIn => keys.iter().map(writer_intent_key).collect(),
+        Verb::HoldBack { .. } | Verb::AdmitReaders => keys.iter().map(writer_intent_key).collect(),
         Verb::Acquire if request.access == Access::Shared => {
             keys.iter().map(writer_intent_key).collect()
         }
@@ -392,8 +392,8 @@ fn write_arguments(
             }
         }
         Verb::CheckPriority { waited_us, claims } => _ = cmd.arg(ttl).arg(waited_us).arg(claims),
-        Verb::LetIn | Verb::DropPriority => _ = cmd.arg(0),
-        Verb::Certify | Verb::Release | Verb::Undo | Verb::Look | Verb::Record => {}
+        Verb::AdmitReaders | Verb::DropPriority => _ = cmd.arg(0),
+        Verb::Certify | Verb::Release | Verb::Undo | Verb::ReadRecord | Verb::WriteRecord => {}
     }
     if request.access == Access::Shared && !request.is_release() {
         cmd.arg(match request.verb {

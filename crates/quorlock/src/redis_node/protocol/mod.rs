@@ -1,7 +1,7 @@
 //! Encodes requests as Redis commands, and interprets the replies. Nothing here performs I/O.
 
 pub(crate) mod command;
-pub(crate) mod history;
+pub(crate) mod history_commands;
 pub(crate) mod holders;
 pub(crate) mod reply;
 pub mod scripts;

@@ -87,7 +87,7 @@ fn interpret(
     }
     let by_script = uses_script(request, expected);
     let reply = match (request.verb, value) {
-        (Verb::Acquire | Verb::Record, Value::Okay) if !by_script => Reply::Granted,
+        (Verb::Acquire | Verb::WriteRecord, Value::Okay) if !by_script => Reply::Granted,
         (Verb::Acquire, Value::Nil) if !by_script => Reply::Denied,
         (Verb::Acquire, Value::Int(-2)) if expected.is_some() => record_differs(),
         (Verb::Acquire, _) if request.fence.is_some() => {
@@ -125,11 +125,11 @@ fn interpret(
         (Verb::Release | Verb::Undo, Value::Int(1)) if request.keys().len() == 1 => {
             Reply::Released { deleted: 1, others: 0 }
         }
-        (Verb::LetIn | Verb::Dequeue { .. } | Verb::DropPriority, Value::Int(1)) => {
+        (Verb::AdmitReaders | Verb::Dequeue { .. } | Verb::DropPriority, Value::Int(1)) => {
             Reply::Released { deleted: 0, others: 0 }
         }
-        (Verb::Look, Value::Nil) => Reply::Found(None),
-        (Verb::Look, Value::BulkString(record)) => {
+        (Verb::ReadRecord, Value::Nil) => Reply::Found(None),
+        (Verb::ReadRecord, Value::BulkString(record)) => {
             Reply::Found(Some(Arc::new(String::from_utf8_lossy(record).into_owned())))
         }
         _ => return None,

@@ -1,6 +1,6 @@
 //! Tests the rules about the witnesses of a group.
 
-use quorlock::seam::{GroupSurvey, WitnessSurvey, WitnessView};
+use quorlock::seam::cli::{GroupSurvey, WitnessSurvey, WitnessView};
 
 use super::*;
 

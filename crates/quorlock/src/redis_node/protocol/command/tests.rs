@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::lock::scripted::request;
 use crate::resources::Keys;
-use crate::scripted::request;
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! Tests how responses are interpreted and how errors are classified and redacted.
 
+use crate::lock::scripted::request;
 use crate::redis_node::protocol::command::NativeDelete;
 use crate::resources::Keys;
-use crate::scripted::request;
 
 use super::*;
 

@@ -1,0 +1,122 @@
+//! The options that every kind of request carries, and their validation.
+
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+
+use crate::error::Error;
+use crate::error::invalid_input::InvalidInput;
+use crate::lock::acquire::LockParams;
+use crate::lock::client::Client;
+use crate::lock::hold::renewer::AutoExtend;
+use crate::quorum::fencing::Fencing;
+use crate::quorum::message::Access;
+use crate::quorum::settings::{Settings, check_max_hold};
+use crate::resources::{Keys, Resources};
+
+/// The options of a request, before validation.
+#[derive(Clone, Debug)]
+pub(crate) struct RequestOptions {
+    client: Arc<Client>,
+    access: Access,
+    fencing: Fencing,
+    resources: Resources,
+    /// For `any_of`, the locks to choose from. In that case `resources` is the union of their
+    /// names.
+    choice: Option<Box<[Resources]>>,
+    pub(crate) ttl: Option<Duration>,
+    pub(crate) wait_for: Option<Duration>,
+    pub(crate) max_hold: Option<Duration>,
+    pub(crate) hold_at_least: Duration,
+    pub(crate) auto_extend: AutoExtend,
+    pub(crate) has_history: bool,
+}
+
+impl RequestOptions {
+    pub(crate) fn new(client: &Arc<Client>, resources: Resources) -> Self {
+        Self {
+            access: Access::Exclusive,
+            fencing: Fencing::Off,
+            client: Arc::clone(client),
+            resources,
+            choice: None,
+            ttl: None,
+            wait_for: client.settings.wait_for,
+            max_hold: client.settings.max_hold,
+            hold_at_least: Duration::ZERO,
+            auto_extend: AutoExtend::On,
+            has_history: false,
+        }
+    }
+
+    pub(crate) fn for_reading(client: &Arc<Client>, resources: Resources) -> Self {
+        Self { access: Access::Shared, ..Self::new(client, resources) }
+    }
+
+    pub(crate) fn any_of(
+        client: &Arc<Client>,
+        locks: impl IntoIterator<Item = impl Into<Resources>>,
+    ) -> Self {
+        let choice: Box<[Resources]> = locks.into_iter().map(Into::into).collect();
+        let names = Resources::union(&choice);
+        Self { choice: Some(choice), ..Self::new(client, names) }
+    }
+
+    /// Enables fencing, using the handle's `certify_on` setting.
+    pub(crate) fn fenced(mut self) -> Self {
+        let certify_on = self.client.settings.certify_on(self.client.nodes.quorum());
+        self.fencing = Fencing::Wanted { certify_on };
+        self
+    }
+
+    /// Validates the options and passes them to `call`. If they are invalid, the returned future
+    /// fails immediately.
+    pub(crate) fn send<T, F>(
+        self,
+        call: impl FnOnce(Arc<Client>, LockParams) -> F,
+    ) -> BoxFuture<'static, Result<T, Error>>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        match self.check() {
+            Ok((client, params)) => Box::pin(call(client, params)),
+            Err(invalid) => Box::pin(ready(Err(invalid.into()))),
+        }
+    }
+
+    pub(crate) fn check(self) -> Result<(Arc<Client>, LockParams), InvalidInput> {
+        check_max_hold(self.max_hold)?;
+        let mut spec = self.client.settings.spec(self.resources, self.ttl)?;
+        spec.access = self.access;
+        spec.fencing = self.fencing;
+        spec.hold_at_least = check_hold_at_least(self.hold_at_least, &self.client.settings)?;
+        let Self { client, choice, wait_for, max_hold, auto_extend, .. } = self;
+        let keys = |lock| Keys::parse(lock, &client.settings.prefix);
+        let mut choice: Option<Box<[Keys]>> =
+            choice.map(|locks| locks.into_iter().map(keys).collect()).transpose()?;
+        if let Some(locks) = &mut choice {
+            locks.sort_unstable_by(|one, other| one.as_slice().cmp(other.as_slice()));
+        }
+        let split_timeout = None;
+        Ok((client, LockParams { spec, choice, wait_for, max_hold, auto_extend, split_timeout }))
+    }
+}
+
+/// Rejects a minimum hold time that the nodes cannot honor. Keys live for at most `max_ttl`, and
+/// part of that is reserved for clock drift.
+fn check_hold_at_least(
+    hold_at_least: Duration,
+    settings: &Settings,
+) -> Result<Duration, InvalidInput> {
+    if hold_at_least.is_zero() {
+        return Ok(hold_at_least);
+    }
+    let longest = settings.validity(settings.max_ttl)?.length();
+    if hold_at_least > longest {
+        return Err(InvalidInput::HoldAtLeastTooLong { hold_at_least, longest });
+    }
+    Ok(hold_at_least)
+}

@@ -1,0 +1,343 @@
+//! Claims a run of a job: looks for its completion record, acquires the lock, and looks again.
+//!
+//! The first lookup lets a client that starts late skip the run without the lock. The second one
+//! makes the job succeed once (G9): a client that has completed the run in the meantime wrote its
+//! record before it released the lock.
+//!
+//! [`claim`] serves `run_job`, the scheduler and the CLI. [`Policy`] states how they differ.
+
+use std::time::{Duration, Instant};
+
+use crate::error::{Error, any_quarantined};
+use crate::handle::Redlock;
+use crate::lock::guard::Guard;
+use crate::quorum::settings::NO_QUORUM_LIMIT;
+use crate::runtime::clock::{Clock, saturating_add, sleep};
+
+/// The delay between lookups that fail although the lock is held.
+pub const LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of such failures after which they are reported.
+const PERSISTENT_FAILURES: u32 = 3;
+
+/// How much longer than one quarantine a job waits by default. This allows for nodes that restart
+/// one after another, but not for nodes that are flushed again and again.
+const EXTRA_WAIT: Duration = Duration::from_secs(10 * 60);
+
+/// The delay between requests. A job does not sleep for the whole quarantine, because a node that
+/// recovers or is bootstrapped can complete the quorum sooner.
+const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The two steps of a claim, as one caller performs them.
+pub trait Steps: Send {
+    /// The reason why the work does not start.
+    type Skip: Send;
+
+    /// Looks for the run's completion record, and returns the reason to skip the run if there is one.
+    fn look_up(
+        &mut self,
+        stage: Stage,
+    ) -> impl Future<Output = Result<Option<Self::Skip>, Error>> + Send;
+
+    /// Requests the job's lock.
+    fn acquire(&mut self) -> impl Future<Output = Result<Claim<Self::Skip>, Error>> + Send;
+
+    /// Reports, once, that lookups under the lock keep failing and are being repeated.
+    fn report_failing_lookups(&mut self, _error: &Error) {}
+}
+
+/// When a lookup is made. This enum is complete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// The lock has not been requested yet.
+    BeforeLock,
+    /// The lock has been acquired.
+    UnderLock,
+}
+
+/// The result of a claim. This enum is complete.
+#[derive(Debug)]
+pub enum Claim<S> {
+    /// The work may run for as long as this guard is valid.
+    Granted(Guard),
+    /// The work must not start.
+    Skipped(S),
+}
+
+/// How a caller handles faults during a claim, and how much of its allowance for them is left.
+///
+/// | Fault | `run_job` | Scheduler | CLI |
+/// |---|---|---|---|
+/// | The first lookup fails temporarily. | Continues | Fails | Continues |
+/// | The second lookup fails temporarily. | Fails | Fails | Repeats it |
+/// | The lock expires during the lookup. | Reacquires it once | Reports the loss | Reacquires it |
+/// | The nodes are in quarantine. | Waits | Fails | Waits in [`Steps::acquire`] |
+///
+/// The scheduler can fail early because it tries again. The CLI persists, because cron does not.
+#[derive(Debug)]
+pub struct Policy {
+    needs_first_lookup: bool,
+    /// How often an expired lock is acquired again. A caller with `lookups` always does that.
+    reacquisitions: u32,
+    quarantine: QuarantineWait,
+    lookups: Option<LookupRetries>,
+}
+
+impl Policy {
+    pub(crate) fn for_run_job(
+        kind: JobKind,
+        wait_for: Option<Duration>,
+        max_ttl: Duration,
+    ) -> Self {
+        Self {
+            needs_first_lookup: false,
+            // One more request is enough, unless `max_hold` is too short for any lookup.
+            reacquisitions: 1,
+            quarantine: QuarantineWait::new(kind, wait_for, max_ttl),
+            lookups: None,
+        }
+    }
+
+    /// Returns the scheduler's policy.
+    pub fn for_scheduler() -> Self {
+        Self {
+            needs_first_lookup: true,
+            reacquisitions: 0,
+            quarantine: QuarantineWait::NONE,
+            lookups: None,
+        }
+    }
+
+    /// Returns the CLI's policy.
+    ///
+    /// Lookups are repeated for up to `node_timeout`, or for `wait` if the nodes keep renewing the
+    /// lock. A lock that is granted for less than `min_validity` is not worth any further request.
+    pub fn for_cli(node_timeout: Duration, wait: Option<Duration>, min_validity: Duration) -> Self {
+        let lookups =
+            LookupRetries { node_timeout, wait, min_validity, ..LookupRetries::default() };
+        Self {
+            needs_first_lookup: false,
+            reacquisitions: 0,
+            quarantine: QuarantineWait::NONE,
+            lookups: Some(lookups),
+        }
+    }
+
+    /// Returns whether the claim has failed because repeated lookups have used up their time.
+    pub fn has_given_up_lookups(&self) -> bool {
+        self.lookups.as_ref().is_some_and(|lookups| lookups.has_given_up)
+    }
+}
+
+/// Acquires the lock for a run, unless the run has already succeeded.
+///
+/// # Errors
+///
+/// Returns the first error of a step that `policy` does not tolerate.
+///
+/// # Cancel safety
+///
+/// Dropping the future releases the lock in the background.
+pub async fn claim<S: Steps>(
+    redlock: &Redlock,
+    steps: &mut S,
+    policy: &mut Policy,
+) -> Result<Claim<S::Skip>, Error> {
+    let clock = &*redlock.client.nodes.clock;
+    loop {
+        let started = clock.now();
+        let error = match try_claim(clock, steps, policy).await {
+            Ok(Some(claim)) => return Ok(claim),
+            Ok(None) => continue,
+            Err(error) => error,
+        };
+        let pause = policy.quarantine.pause_after(&error, started, clock.now()).ok_or(error)?;
+        redlock.client.unless_closed(sleep(clock, pause)).await?;
+    }
+}
+
+/// Requests the lock once. Returns `None` if it must be requested again.
+async fn try_claim<S: Steps>(
+    clock: &dyn Clock,
+    steps: &mut S,
+    policy: &mut Policy,
+) -> Result<Option<Claim<S::Skip>>, Error> {
+    match steps.look_up(Stage::BeforeLock).await {
+        Ok(Some(skip)) => return Ok(Some(Claim::Skipped(skip))),
+        Err(error) if policy.needs_first_lookup || !error.is_worth_retrying() => return Err(error),
+        Ok(None) | Err(_) => {}
+    }
+    match steps.acquire().await? {
+        Claim::Granted(guard) => check_under_lock(clock, steps, policy, guard).await,
+        skipped => Ok(Some(skipped)),
+    }
+}
+
+/// Makes the second lookup. Returns `None` if the lock must be requested again.
+async fn check_under_lock<S: Steps>(
+    clock: &dyn Clock,
+    steps: &mut S,
+    policy: &mut Policy,
+    guard: Guard,
+) -> Result<Option<Claim<S::Skip>>, Error> {
+    let validity = guard.valid_for();
+    let first_deadline = saturating_add(clock.now(), validity);
+    let mut retries = policy.lookups.as_mut().filter(|it| validity >= it.min_validity);
+    let mut is_last_try = retries.as_ref().is_some_and(|it| it.have_outlasted_wait());
+    loop {
+        let started = clock.now();
+        let error = match steps.look_up(Stage::UnderLock).await {
+            Ok(Some(skip)) => return Ok(Some(Claim::Skipped(skip))),
+            Ok(None) => break,
+            Err(error) => error,
+        };
+        let Some(retries) = retries.as_mut().filter(|_| error.is_worth_retrying()) else {
+            return Err(error);
+        };
+        if is_last_try || retries.spent >= retries.node_timeout {
+            retries.has_given_up = true;
+            return Err(error);
+        }
+        retries.failures += 1;
+        if retries.failures == PERSISTENT_FAILURES {
+            steps.report_failing_lookups(&error);
+        }
+        if guard.is_valid() {
+            sleep(clock, LOOKUP_INTERVAL).await;
+        }
+        // Only the longer timeout for the nodes applies during an outage, when renewals fail too.
+        is_last_try = retries.have_outlasted_wait() && guard.extend().await.is_ok();
+        retries.spent += clock.now().saturating_duration_since(started);
+        // Give up the lock now and then, because another host may be able to read the record.
+        if !guard.is_valid() || clock.now() >= first_deadline {
+            return Ok(None);
+        }
+    }
+
+    // If this process was paused, too little validity may be left for the CLI to start a command.
+    if retries.is_some() && guard.valid_for() < validity / 2 && guard.extend().await.is_err() {
+        return Ok(None);
+    }
+    if !guard.is_valid() && policy.reacquisitions > 0 {
+        policy.reacquisitions -= 1;
+        return Ok(None);
+    }
+    Ok(Some(Claim::Granted(guard)))
+}
+
+/// The limits for repeating lookups under the lock (see [`Policy::for_cli`]), and the failures so far.
+#[derive(Debug, Default)]
+struct LookupRetries {
+    node_timeout: Duration,
+    wait: Option<Duration>,
+    min_validity: Duration,
+    failures: u32,
+    spent: Duration,
+    has_given_up: bool,
+}
+
+impl LookupRetries {
+    fn have_outlasted_wait(&self) -> bool {
+        self.failures >= PERSISTENT_FAILURES && self.wait.is_some_and(|wait| self.spent >= wait)
+    }
+}
+
+/// The public method that started a job.
+#[derive(Clone, Copy)]
+pub(crate) enum JobKind {
+    /// `lock(..).run_once(..)`, which treats a quarantine as any other lock does.
+    RunOnce,
+    /// `lock(..).run_job(..)`.
+    Lock,
+    /// `try_lock(..).run_job(..)`.
+    TryLock,
+}
+
+/// The time for which a job may still wait for quarantines to end.
+#[derive(Debug)]
+struct QuarantineWait {
+    left: Duration,
+}
+
+impl QuarantineWait {
+    const NONE: Self = Self { left: Duration::ZERO };
+
+    fn new(kind: JobKind, wait_for: Option<Duration>, max_ttl: Duration) -> Self {
+        let left = match (kind, wait_for) {
+            // A `lock` request applies its own wait timeout, which a second request would restart.
+            (JobKind::RunOnce, _) | (JobKind::Lock, Some(_)) => Duration::ZERO,
+            (JobKind::TryLock, Some(limit)) => limit,
+            (JobKind::Lock | JobKind::TryLock, None) => max_ttl.saturating_add(EXTRA_WAIT),
+        };
+        Self { left }
+    }
+
+    /// Returns the delay before the next request, or `None` if `error` is the job's result. The
+    /// failed request was sent at `started`.
+    fn pause_after(&mut self, error: &Error, started: Instant, now: Instant) -> Option<Duration> {
+        let ends_in = match error {
+            Error::Quarantined { ends_in, .. } => *ends_in,
+            // The quarantine ended just after the attempt, or other nodes are down as well.
+            Error::NoQuorum { failures, .. }
+                if any_quarantined(failures) && error.is_worth_retrying() =>
+            {
+                Duration::ZERO
+            }
+            _ => return None,
+        };
+        // A request that took longer than this limit was waiting for the lock's holder.
+        let took = now.saturating_duration_since(started).min(NO_QUORUM_LIMIT);
+        let left = self.left.checked_sub(took).filter(|left| *left > ends_in)?;
+        let pause = QUARANTINE_POLL_INTERVAL.min(left);
+        self.left = left - pause;
+        Some(pause)
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "the tests need an arbitrary instant")]
+mod tests {
+    use crate::error::{NodeError, NodeErrorKind};
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    fn quarantined(ends_in: Duration) -> Error {
+        Error::Quarantined { resources: "a".into(), ends_in, failures: Vec::new() }
+    }
+
+    /// Counts the pauses before a job gives up, if every request fails after `took`.
+    fn pauses(kind: JobKind, wait_for: Option<Duration>, error: &Error, took: Duration) -> usize {
+        let mut wait = QuarantineWait::new(kind, wait_for, MINUTE);
+        let start = Instant::now();
+        std::iter::from_fn(|| wait.pause_after(error, start, start + took)).take(10_000).count()
+    }
+
+    #[test]
+    fn the_wait_for_a_quarantine_that_keeps_restarting_is_bounded() {
+        let pauses = |kind, wait_for| pauses(kind, wait_for, &quarantined(MINUTE), Duration::ZERO);
+        assert_eq!([pauses(JobKind::Lock, None), pauses(JobKind::TryLock, None)], [600, 600]);
+        assert_eq!(pauses(JobKind::TryLock, Some(2 * MINUTE)), 60);
+        assert_eq!(pauses(JobKind::TryLock, Some(MINUTE)), 0);
+        assert_eq!(pauses(JobKind::Lock, Some(2 * MINUTE)), 0);
+        assert_eq!(pauses(JobKind::RunOnce, None), 0);
+    }
+
+    #[test]
+    fn waiting_for_the_holder_does_not_use_up_the_wait_for_a_quarantine() {
+        assert!(pauses(JobKind::Lock, None, &quarantined(MINUTE), 600 * MINUTE) > 0);
+    }
+
+    #[test]
+    fn a_missing_quorum_is_retried_only_if_a_node_was_in_quarantine() {
+        let is_retried = |kind: NodeErrorKind| {
+            let failures = vec![NodeError::new(&"n".into(), kind.into())];
+            let error = Error::NoQuorum { resources: "a".into(), needed: 1, total: 1, failures };
+            pauses(JobKind::TryLock, None, &error, SECOND) > 0
+        };
+        assert!(is_retried(NodeErrorKind::Quarantined));
+        assert!(!is_retried(NodeErrorKind::Down));
+        assert_eq!(pauses(JobKind::Lock, None, &Error::Closed, SECOND), 0);
+    }
+}

@@ -1,0 +1,171 @@
+//! The methods with which handles and guards read and write a job's records.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+
+use crate::error::invalid_input::InvalidInput;
+use crate::error::{Cause, Error, NodeError};
+use crate::handle::Redlock;
+use crate::job::completion;
+use crate::job::completion::{Success, completion_record_key, header, record};
+use crate::job::history::History;
+use crate::lock::client::Client;
+use crate::lock::guard::Guard;
+use crate::lock::hold::no_quorum;
+use crate::observe::Event;
+use crate::quorum::spec::LockSpec;
+use crate::resources::{Keys, Resources};
+use crate::runtime::clock::saturating_add;
+impl Redlock {
+    /// Returns the completion records of the job `name` for the run IDs in `labels`.
+    ///
+    /// Records are written by [`run_job`](crate::LockRequest::run_job) and [`Guard::record_success`],
+    /// and are kept for 35 days, although scheduled jobs can use another period. They are returned
+    /// in the order of `labels`, and run IDs without a record are omitted.
+    ///
+    /// This method does not acquire the lock. A record counts if any one node has it, and it is
+    /// copied to nodes that are missing it.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidInput`] if `name` contains more than one name, or a run ID is invalid.
+    /// - [`Error::NoQuorum`] if a record was not found and fewer than a majority of the nodes
+    ///   replied.
+    /// - [`Error::ForeignRecord`] if another program has stored something else under a record's key.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the handle was closed or inherited across a
+    ///   fork.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. The only change that it makes is to restore missing copies of
+    /// records.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(redlock: quorlock::Redlock) -> Result<(), quorlock::Error> {
+    /// for success in redlock.successes("report", ["2026-11", "2026-12"]).await? {
+    ///     println!("{} was sent by {:?}", success.label, success.by);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn successes<L: Into<String>>(
+        &self,
+        name: impl Into<Resources>,
+        labels: impl IntoIterator<Item = L>,
+    ) -> impl Future<Output = Result<Vec<Success>, Error>> + 'static {
+        let client = Arc::clone(&self.client);
+        let name = name.into();
+        let labels: Vec<String> = labels.into_iter().map(Into::into).collect();
+        async move {
+            let spec = client.settings.spec(name, None)?;
+            let with_key = |label: String| Ok((completion_record_key(&spec.keys, &label)?, label));
+            let labels: Result<Vec<_>, InvalidInput> = labels.into_iter().map(with_key).collect();
+            let labels = labels?;
+            let lookups =
+                labels.iter().map(|(key, label)| find_success(&client, &spec, key, label));
+            Ok(try_join_all(lookups).await?.into_iter().flatten().collect())
+        }
+    }
+
+    /// Returns the history of jobs. This method exists for the CLI and is not part of the stable
+    /// API.
+    #[doc(hidden)]
+    pub fn history(&self) -> History {
+        History::new(&self.client)
+    }
+}
+
+impl Guard {
+    /// Stores a completion record, which states that the job protected by this lock has succeeded
+    /// for the run ID `label`.
+    ///
+    /// The call returns once a quorum of nodes has stored the record. [`Redlock::successes`] reads
+    /// these records. [`LockRequest::run_job`](crate::LockRequest::run_job) uses them to skip
+    /// completed runs, and calls this method for you.
+    ///
+    /// Call this method before you release the lock. It also works after the lock has been lost,
+    /// because the job has succeeded regardless.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NoQuorum`] if too few nodes store the record within ten minutes. The record is
+    ///   still sent to the other nodes when they reconnect, as long as this process is running.
+    /// - [`Error::InvalidInput`] if the lock has more than one name, or `label` is invalid.
+    /// - [`Error::Lost`] if this process was forked from the process that holds the lock.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped after it has been polled, the record is still sent in the
+    /// background, and [`close`](crate::Redlock::close) waits for it.
+    pub async fn record_success(&self, label: impl Into<String>) -> Result<(), Error> {
+        self.record_success_with(&label.into(), None, &[]).await
+    }
+
+    /// Like [`record_success`](Self::record_success), but also sets the record's lifetime and its
+    /// notes. This method exists for the CLI and is not part of the stable API.
+    #[doc(hidden)]
+    pub async fn record_success_with(
+        &self,
+        label: &str,
+        ttl: Option<Duration>,
+        notes: &[(&str, String)],
+    ) -> Result<(), Error> {
+        self.check_owner()?;
+        let lease = self.held();
+        let nodes = &lease.nodes;
+        let spec = &lease.spec;
+        let key = completion_record_key(&spec.keys, label)?;
+        let header = header(ttl, notes);
+        let record = record(&header, nodes.clock.wall(), &lease.owner(), &self.settings.program);
+        let recorded = completion::write(nodes, &key, record, spec.time_limit, |failures| {
+            nodes.events.emit(|| Event::SuccessPending {
+                resources: spec.keys.resources().clone(),
+                label: label.to_owned(),
+                failures: failures.to_vec(),
+            });
+        });
+        recorded.await.map_err(|failures| no_quorum(nodes, spec, failures))
+    }
+}
+
+/// Looks up the completion record for the run ID `label`, which is stored under `key`.
+pub(crate) async fn find_success(
+    client: &Client,
+    spec: &LockSpec,
+    key: &Keys,
+    label: &str,
+) -> Result<Option<Success>, Error> {
+    client.check_open()?;
+    completion::connect_for_lookup(&client.nodes, spec.time_limit).await;
+    let mut found = completion::find(&client.nodes, key, spec.time_limit).await;
+    if let Err(failures) = &found
+        && client.reconnects_after(failures).await
+    {
+        // The record may be on only one node, so give the remaining nodes time to connect too.
+        let end = saturating_add(client.nodes.clock.now(), spec.time_limit);
+        client.nodes.connected(client.nodes.all(), client.nodes.len(), end).await;
+        found = completion::find(&client.nodes, key, spec.time_limit).await;
+    }
+    let found = found.map_err(|failures| lookup_error(client, spec, key, failures))?;
+    Ok(found.map(|record| Success::read(label.to_owned(), &record)))
+}
+
+/// Returns the error for a lookup of the completion record at `key` that reached no quorum.
+fn lookup_error(
+    client: &Client,
+    spec: &LockSpec,
+    key: &Keys,
+    mut failures: Vec<NodeError>,
+) -> Error {
+    let is_foreign = |error: &NodeError| error.failure().is_caused_by(&Cause::WrongType);
+    let foreign = failures.iter().filter(|error| is_foreign(error)).count();
+    if client.nodes.len() - foreign >= client.nodes.quorum() {
+        return no_quorum(&client.nodes, spec, failures);
+    }
+    failures.retain(is_foreign);
+    let key = key.as_slice().first().map(|key| key.as_str().to_owned()).unwrap_or_default();
+    Error::ForeignRecord { resources: spec.keys.resources().clone(), key, failures }
+}

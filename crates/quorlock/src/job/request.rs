@@ -1,0 +1,262 @@
+//! The async methods that run a job until it has succeeded once.
+
+use crate::error::Error;
+use crate::handle::request::{LockRequest, TryLockRequest};
+use crate::job::attempt::{Begun, JobOutcome, RunRequest};
+use crate::job::claim::{JobKind, Policy};
+use crate::lock::guard::Guard;
+use crate::lock::guard::kinds::Fenced;
+use crate::quorum::fencing::FencingToken;
+
+impl LockRequest {
+    /// Runs `work` under the lock, unless it has already succeeded for the run ID `label` on any
+    /// host.
+    ///
+    /// Use this for a job that should succeed once per date, month or version. The lock name
+    /// identifies the job, and `label` identifies the run. The [`JobOutcome`] contains the output
+    /// of `work`, or says that the job was skipped.
+    ///
+    /// Only one host runs the job at a time. If `work` returns an error or its host dies, the next
+    /// client that is waiting for the lock runs it, so the job must be safe to retry. If `work`
+    /// returns `Ok`, a completion record is written to the nodes. Once a quorum has stored the
+    /// record, calls with the same name and run ID skip the job for the next 35 days. For that
+    /// reason, **never reuse a run ID** for a different run.
+    ///
+    /// The nodes can lose a record in some failure scenarios, which are described under G9 in
+    /// [`guarantees`](crate::guarantees). An operation such as a payment therefore also needs its
+    /// own record, written in the same transaction as the payment.
+    ///
+    /// A run ID must be 1 to 64 bytes long and must not contain whitespace or control characters.
+    ///
+    /// To see the job's attempts in `quorlock jobs`, add [`with_history`](Self::with_history).
+    ///
+    /// # Waiting
+    ///
+    /// The call waits while another client holds the lock. [`TryLockRequest::run_job`] does not.
+    ///
+    /// Unlike other locks, a job also waits out the quarantine of nodes that have just restarted,
+    /// for up to [`max_ttl`](crate::Builder::max_ttl) plus ten minutes. If the request or the
+    /// handle sets [`wait_for`](Self::wait_for), that timeout limits all waiting instead.
+    ///
+    /// # Errors
+    ///
+    /// An error from `work` is returned as [`JobOutcome::Failed`]. Use `.await?.into_result()?` to
+    /// propagate it.
+    ///
+    /// - [`Error::Lost`] if the lock was lost before `work` finished. The run counts as failed even
+    ///   if `work` went on to return `Ok`, so the job will run again. Check how far it got.
+    /// - [`Error::OtherProgram`] if the completion record was written by a different
+    ///   [`program`](crate::Builder::program).
+    /// - [`Error::NoQuorum`] if too few nodes reply to determine whether the job has succeeded.
+    /// - [`Error::ForeignRecord`] if another program has stored something else under the record's
+    ///   key.
+    /// - [`Error::InvalidInput`] if the request has more than one name, or the run ID is invalid.
+    /// - Any error that [`Redlock::lock`](crate::Redlock::lock) returns.
+    ///
+    /// Every error other than `Lost` means that `work` never started.
+    ///
+    /// If too few nodes can store the record, the call waits for them until the lock is lost, and
+    /// lists them in an [`Event::SuccessPending`](crate::Event::SuccessPending). The outcome is
+    /// still `Succeeded`, because an error would suggest that the job should be repeated.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future while `work` is running drops `work` and releases the lock in the
+    /// background, without writing a record. Once `work` has returned `Ok`, the record is written
+    /// even if the future is dropped, and [`close`](crate::Redlock::close) waits for that write.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use quorlock::JobOutcome;
+    ///
+    /// # async fn send_report() -> Result<u32, std::io::Error> { Ok(7) }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let redlock = quorlock::Redlock::in_memory();
+    /// let sent = redlock.lock("report").run_job("2026-12", send_report()).await?.into_result()?;
+    /// assert_eq!(sent, Some(7));
+    ///
+    /// let again = redlock.lock("report").run_job("2026-12", send_report()).await?;
+    /// assert!(matches!(again, JobOutcome::AlreadyDone));
+    /// # Ok(()) }
+    /// ```
+    pub async fn run_job<T, E>(
+        self,
+        label: impl Into<String>,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<JobOutcome<T, E>, Error> {
+        let request = RunRequest::new(self.options, label.into(), JobKind::Lock)?;
+        run(request.begin().await?, |_| Ok(work)).await
+    }
+
+    /// The earlier form of [`run_job`](Self::run_job), which new code should use instead.
+    ///
+    /// Both methods use the same completion records and emit the same events. This one differs in
+    /// two ways:
+    ///
+    /// - It returns the output of `work`, or `None` if the job was skipped. **The compiler does not
+    ///   warn if you ignore an error inside the `Option`.** Use `.await?.transpose()?` to propagate
+    ///   it.
+    /// - It waits for a quarantine only as long as any other lock does.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`LockRequest::run_job`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancellation has the same effect as for [`LockRequest::run_job`].
+    #[doc(hidden)]
+    #[deprecated(note = "use `run_job`, whose outcome cannot be ignored by accident")]
+    pub async fn run_once<T, E>(
+        self,
+        label: impl Into<String>,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<Option<Result<T, E>>, Error> {
+        let request = RunRequest::new(self.options, label.into(), JobKind::RunOnce)?;
+        run(request.begin().await?, |_| Ok(work)).await.map(JobOutcome::into_nested)
+    }
+}
+
+impl TryLockRequest {
+    /// Runs `work` under the lock, unless it has already succeeded for the run ID `label` on any
+    /// host, or another client holds the lock.
+    ///
+    /// This is like [`LockRequest::run_job`], but it returns [`JobOutcome::Held`] instead of
+    /// waiting for the holder. It therefore does not take over if the holder fails, so call it
+    /// repeatedly.
+    ///
+    /// The call still waits out a quarantine, because no other host can run the job in that time
+    /// either. The handle's [`wait_for`](crate::Builder::wait_for), if it is set, limits this wait.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`LockRequest::run_job`], except for [`Error::Held`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancellation has the same effect as for [`LockRequest::run_job`].
+    pub async fn run_job<T, E>(
+        self,
+        label: impl Into<String>,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<JobOutcome<T, E>, Error> {
+        let request = RunRequest::new(self.options, label.into(), JobKind::TryLock)?;
+        run(request.begin().await?, |_| Ok(work)).await
+    }
+}
+
+impl Fenced<LockRequest> {
+    /// Runs `work` with the lock's fencing token, unless it has already succeeded for the run ID
+    /// `label` on any host.
+    ///
+    /// See [`LockRequest::run_job`] for details.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`LockRequest::run_job`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancellation has the same effect as for [`LockRequest::run_job`].
+    pub async fn run_job<T, E, F>(
+        self,
+        label: impl Into<String>,
+        work: impl FnOnce(FencingToken) -> F,
+    ) -> Result<JobOutcome<T, E>, Error>
+    where
+        F: Future<Output = Result<T, E>>,
+    {
+        let request = RunRequest::new(self.plain.options.fenced(), label.into(), JobKind::Lock)?;
+        run_fenced(request, work).await
+    }
+
+    /// The earlier form of [`run_job`](Self::run_job), which new code should use instead.
+    ///
+    /// See `LockRequest::run_once` for the differences.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`LockRequest::run_job`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancellation has the same effect as for [`LockRequest::run_job`].
+    #[doc(hidden)]
+    #[deprecated(note = "use `run_job`, whose outcome cannot be ignored by accident")]
+    pub async fn run_once<T, E, F>(
+        self,
+        label: impl Into<String>,
+        work: impl FnOnce(FencingToken) -> F,
+    ) -> Result<Option<Result<T, E>>, Error>
+    where
+        F: Future<Output = Result<T, E>>,
+    {
+        let request = RunRequest::new(self.plain.options.fenced(), label.into(), JobKind::RunOnce)?;
+        run_fenced(request, work).await.map(JobOutcome::into_nested)
+    }
+}
+
+impl Fenced<TryLockRequest> {
+    /// Runs `work` with the lock's fencing token, unless it has already succeeded for the run ID
+    /// `label` on any host, or another client holds the lock.
+    ///
+    /// See [`TryLockRequest::run_job`] for details.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`LockRequest::run_job`], except for [`Error::Held`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancellation has the same effect as for [`LockRequest::run_job`].
+    pub async fn run_job<T, E, F>(
+        self,
+        label: impl Into<String>,
+        work: impl FnOnce(FencingToken) -> F,
+    ) -> Result<JobOutcome<T, E>, Error>
+    where
+        F: Future<Output = Result<T, E>>,
+    {
+        let request = RunRequest::new(self.plain.options.fenced(), label.into(), JobKind::TryLock)?;
+        run_fenced(request, work).await
+    }
+}
+
+/// Like [`LockRequest::run_job`], but handles faults as another caller of `claim` does. The simulation
+/// uses this.
+///
+/// # Errors
+///
+/// Returns the same errors as [`LockRequest::run_job`].
+pub async fn run_job_with_policy<T, E>(
+    request: LockRequest,
+    label: String,
+    policy: Policy,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<JobOutcome<T, E>, Error> {
+    let request = RunRequest::new(request.options, label, JobKind::Lock)?;
+    run(request.begin_with(policy).await?, |_| Ok(work)).await
+}
+
+async fn run_fenced<T, E, F: Future<Output = Result<T, E>>>(
+    request: RunRequest,
+    work: impl FnOnce(FencingToken) -> F,
+) -> Result<JobOutcome<T, E>, Error> {
+    run(request.begin().await?, |guard| Ok(work(guard.token()?))).await
+}
+
+/// Runs the future that `work` creates and records its outcome, unless the run is skipped.
+async fn run<T, E, F: Future<Output = Result<T, E>>>(
+    begun: Begun,
+    work: impl FnOnce(&Guard) -> Result<F, Error>,
+) -> Result<JobOutcome<T, E>, Error> {
+    let (mut running, guard) = match begun {
+        Ok(started) => started,
+        Err(skip) => return Ok(skip.into()),
+    };
+    let work = work(&guard)?;
+    let output = running.work(&guard, work).await?;
+    running.end(guard, output).await
+}

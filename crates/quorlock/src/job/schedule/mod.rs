@@ -1,0 +1,20 @@
+//! Jobs that run on a schedule.
+//!
+//! The library and the CLI share the rules in the first four modules, so a service and a crontab
+//! agree on which run is due and on whether it has succeeded.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `syntax` | Parses a schedule, and looks up its time zone. |
+//! | `runs` | Finds the runs of a schedule, and their IDs. |
+//! | `record` | Decides what the completion records say about a run. |
+//! | `clock_check` | Compares the host's clock with the nodes' clocks. |
+//! | `standby` | Decides what one replica of a service does next. |
+//! | `scheduled_job` | Carries out those decisions, behind the public API. |
+
+pub(crate) mod clock_check;
+pub(crate) mod record;
+pub(crate) mod runs;
+pub(crate) mod scheduled_job;
+mod standby;
+pub(crate) mod syntax;

@@ -1,0 +1,364 @@
+//! Leader election, which acquires a lock in a loop and waits for it again whenever it is lost.
+
+use std::time::Duration;
+
+use crate::error::Error;
+use crate::handle::Redlock;
+use crate::handle::request::LockRequest;
+use crate::lock::guard::Guard;
+use crate::lock::guard::kinds::Fenced;
+use crate::quorum::fencing::FencingToken;
+use crate::resources::Resources;
+impl LockRequest {
+    /// Takes part in a leader election using this request's settings, and runs `work` whenever this
+    /// process is the leader.
+    ///
+    /// See [`Redlock::lead`] for details. The request's [`ttl`](Self::ttl) bounds how long there is
+    /// no leader after a leader dies, and [`max_hold`](Self::max_hold) bounds the length of a term.
+    /// [`wait_for`](Self::wait_for) is ignored, because candidates wait indefinitely.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Redlock::lead`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops `work` and then releases the lock in the background.
+    // `AsyncFnMut` would reject boxed closures, and closures that borrow inside a spawned task.
+    pub async fn lead<F: Future>(
+        self,
+        mut work: impl FnMut(Term) -> F,
+    ) -> Result<F::Output, Error> {
+        loop {
+            let (guard, term) = self.elected().await?;
+            if let Some(output) = serve_term(guard, work(term)).await? {
+                return Ok(output);
+            }
+        }
+    }
+
+    /// Like [`lead`](Self::lead), but takes an `async move` closure that owns its state.
+    ///
+    /// See [`Redlock::lead_with_state`] for details.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Redlock::lead`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops `work` and then releases the lock in the background.
+    pub async fn lead_with_state<T>(
+        self,
+        mut work: impl AsyncFnMut(Term) -> T,
+    ) -> Result<T, Error> {
+        loop {
+            let (guard, term) = self.elected().await?;
+            if let Some(output) = serve_term(guard, work(term)).await? {
+                return Ok(output);
+            }
+        }
+    }
+
+    /// Waits indefinitely for the lock. During an outage, it retries with the backoff of
+    /// `Builder::retry`.
+    async fn elected(&self) -> Result<(Fenced<Guard>, Term), Error> {
+        let guard = self.clone().wait_for(Duration::MAX).fenced().await?;
+        let term = Term { token: guard.fencing_token() };
+        Ok((guard, term))
+    }
+}
+
+/// Runs the work of one term and releases the lock. Returns `None` if the lock was lost first.
+async fn serve_term<F: Future>(guard: Fenced<Guard>, work: F) -> Result<Option<F::Output>, Error> {
+    match guard.run(work).await {
+        Ok(output) => {
+            // The work is done, whether or not the nodes confirm the release.
+            let _ = guard.release().await;
+            Ok(Some(output))
+        }
+        Err(Error::Lost { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// A leader's term, which lasts from acquiring the lock until losing or releasing it.
+///
+/// [`Redlock::lead`] passes a new `Term` to its closure each time the process is elected.
+#[derive(Clone, Debug)]
+pub struct Term {
+    token: FencingToken,
+}
+
+impl Term {
+    /// Returns this term's fencing token, which is greater than the token of every earlier term, as
+    /// long as the nodes keep their counters (G2, fencing order).
+    ///
+    /// A former leader that was paused may not have noticed that it has been replaced. If your data
+    /// store checks the token on every write, it can reject that leader's late writes.
+    pub fn fencing_token(&self) -> FencingToken {
+        self.token
+    }
+}
+
+impl Redlock {
+    /// Takes part in a leader election, and runs `work` whenever this process is the leader.
+    ///
+    /// Of all the processes that call this method with the same name, one becomes the leader. The
+    /// others wait, and one of them takes over when the leader resigns, dies or loses the lock. Any
+    /// process can find the current leader with [`holders`](Self::holders).
+    ///
+    /// `work` is called at the start of each [`Term`]. If the lock is lost, the future that `work`
+    /// returned is dropped before another process can become the leader, unless it blocks its
+    /// thread or this process is paused. This process then becomes a candidate again, and calls
+    /// `work` again if it is reelected.
+    ///
+    /// When the future completes, even with an error, the leader resigns and this method returns
+    /// the future's output. To rejoin the election after a failure, call `lead` again after a short
+    /// delay, which gives another process the chance to take over.
+    ///
+    /// If the leader dies, there is no leader for up to one [`ttl`](crate::Builder::ttl). To use a
+    /// TTL other than the handle's, call [`LockRequest::lead`]:
+    /// `redlock.lock("scheduler").ttl(ttl).lead(work)`.
+    ///
+    /// # Errors
+    ///
+    /// The call keeps retrying through outages, failovers, and changes to passwords or ACL
+    /// permissions, and reports them to the handle's [`Observer`](crate::Observer). It only returns
+    /// errors that waiting cannot resolve:
+    ///
+    /// - [`Error::InvalidInput`], [`Error::ForeignKey`], [`Error::Closed`] or [`Error::Forked`], as
+    ///   for [`lock`](Self::lock).
+    /// - [`Error::NoQuorum`] if a quorum is impossible because of nodes that have rejected this
+    ///   handle from the start.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops `work` and then releases the lock in the background, so that
+    /// another process can take over immediately.
+    ///
+    /// # Examples
+    ///
+    /// The future does not borrow the handle, so it can be spawned. `work` is called once per term,
+    /// so clone any state that its future needs:
+    ///
+    /// ```
+    /// # async fn schedule(pool: &str, token: quorlock::FencingToken) { std::future::pending().await }
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), quorlock::Error> {
+    /// # let redlock = quorlock::Redlock::in_memory();
+    /// # let pool = std::sync::Arc::<str>::from("database");
+    /// let leader = tokio::spawn(redlock.lead("scheduler", move |term| {
+    ///     let pool = pool.clone();
+    ///     async move { schedule(&pool, term.fencing_token()).await }
+    /// }));
+    ///
+    /// // At shutdown, hand the lock over to another process.
+    /// leader.abort();
+    /// redlock.close(std::time::Duration::from_secs(5)).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// An `async move |term| ..` closure that owns state does not implement `FnMut`. Pass it to
+    /// [`lead_with_state`](Self::lead_with_state) instead.
+    #[doc(alias = "leader_election")]
+    pub fn lead<'w, F: Future + 'w>(
+        &self,
+        resources: impl Into<Resources>,
+        work: impl FnMut(Term) -> F + 'w,
+    ) -> impl Future<Output = Result<F::Output, Error>> + 'w {
+        self.lock(resources).lead(work)
+    }
+
+    /// Like [`lead`](Self::lead), but takes an `async move` closure that owns its state.
+    ///
+    /// The closure can borrow and modify that state, and keeps it from one term to the next. If the
+    /// compiler reports that the implementation of `Send` is "not general enough", add `move` to
+    /// the closure or use `lead`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`lead`](Self::lead).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops `work` and then releases the lock in the background.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn relay(pool: &str, token: u64) {}
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let redlock = quorlock::Redlock::in_memory();
+    /// # let pool = String::from("database");
+    /// let mut terms = 0;
+    /// let leader = tokio::spawn(redlock.lead_with_state("relay", async move |term| {
+    ///     terms += 1;
+    ///     relay(&pool, term.fencing_token().into()).await;
+    ///     terms
+    /// }));
+    /// assert_eq!(leader.await??, 1);
+    /// # Ok(()) }
+    /// ```
+    pub fn lead_with_state<'w, T: 'w>(
+        &self,
+        resources: impl Into<Resources>,
+        work: impl AsyncFnMut(Term) -> T + 'w,
+    ) -> impl Future<Output = Result<T, Error>> + 'w {
+        self.lock(resources).lead_with_state(work)
+    }
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the rule applies to the library, not to its callers"
+)]
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use tokio::task::JoinHandle;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+    use crate::in_memory::InMemory;
+    use crate::runtime::lock;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// The state shared by the candidates in an election, which records each term in order.
+    #[derive(Clone, Default)]
+    struct Election {
+        memory: InMemory,
+        /// Held by the current leader, so that a second leader is detected.
+        leader_lock: Arc<tokio::sync::Mutex<()>>,
+        terms: Arc<Mutex<Vec<(usize, FencingToken)>>>,
+    }
+
+    impl Election {
+        /// Starts a candidate that resigns after `term`.
+        fn candidate(&self, name: usize, term: Duration) -> JoinHandle<Result<(), Error>> {
+            let (election, redlock) = (self.clone(), self.memory.redlock());
+            tokio::spawn(async move {
+                let work = async |now: Term| {
+                    let _alone =
+                        election.leader_lock.try_lock().expect("there must be only one leader");
+                    lock(&election.terms).push((name, now.fencing_token()));
+                    sleep(term).await;
+                };
+                redlock.lead("a", work).await
+            })
+        }
+
+        fn leader(&self) -> Option<usize> {
+            self.leader_lock
+                .try_lock()
+                .is_err()
+                .then(|| lock(&self.terms).last().map(|(name, _)| *name))?
+        }
+
+        fn terms(&self) -> usize {
+            let terms = lock(&self.terms);
+            assert!(terms.is_sorted_by(|(_, one), (_, next)| one < next), "tokens must increase");
+            terms.len()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_that_resigns_returns_and_the_next_one_leads_at_once() -> Result<(), Error> {
+        let (election, start) = (Election::default(), Instant::now());
+        let candidates = [0, 1, 2].map(|name| election.candidate(name, 60 * SECOND));
+        for candidate in candidates {
+            candidate.await.unwrap()?;
+        }
+        assert_eq!(election.terms(), 3, "each candidate should serve one term");
+        assert!(start.elapsed() < 181 * SECOND, "{:?}", start.elapsed());
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_loss_there_is_a_new_leader_and_never_a_second_one() {
+        let election = Election::default();
+        let candidates = [0, 1, 2].map(|name| election.candidate(name, Duration::MAX));
+        for term in 1..=50 {
+            sleep(SECOND).await;
+            assert_eq!(election.terms(), term);
+            assert!(election.memory.lose("a"));
+        }
+        sleep(SECOND).await;
+        assert!(election.leader().is_some() && candidates.iter().all(|it| !it.is_finished()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outage_ends_the_term_and_a_leader_is_elected_afterwards() {
+        let election = Election::default();
+        let _candidates = [0, 1].map(|name| election.candidate(name, Duration::MAX));
+        sleep(SECOND).await;
+        election.memory.go_down();
+        sleep(3 * SECOND).await;
+        assert!(election.leader().is_some(), "the lock should stay valid until its deadline");
+        sleep(60 * SECOND).await;
+        assert_eq!(election.leader(), None);
+        election.memory.come_back();
+        sleep(SECOND).await;
+        assert!(election.leader().is_some());
+        assert_eq!(election.terms(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_whose_task_is_dropped_hands_over_at_once() {
+        let election = Election::default();
+        let first = election.candidate(0, Duration::MAX);
+        sleep(SECOND).await;
+        let _next = election.candidate(1, Duration::MAX);
+        sleep(SECOND).await;
+        assert_eq!(election.leader(), Some(0));
+        first.abort();
+        sleep(Duration::from_millis(10)).await;
+        assert_eq!(election.leader(), Some(1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lead_uses_the_request_settings_but_ignores_the_wait_timeout() -> Result<(), Error> {
+        let memory = InMemory::new();
+        let redlock = memory.builder().label("one").wait_for(SECOND).build()?;
+        let other = redlock.lock("a").await?;
+        let release = async {
+            sleep(60 * SECOND).await;
+            drop(other);
+        };
+        let request = redlock.lock("a").ttl(5 * SECOND);
+        let lead = request.lead(async |_| redlock.holders("a").await);
+        let ((), holders) = futures::future::join(release, lead).await;
+        let holder = holders??.by_quorum.remove(0);
+        assert_eq!((holder.label.as_deref(), holder.left), (Some("one"), Some(5 * SECOND)));
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lead_returns_permanent_errors() {
+        let redlock = Redlock::in_memory();
+        let invalid = redlock.lead("", async |_| ()).await;
+        assert!(matches!(invalid, Err(Error::InvalidInput(_))), "{invalid:?}");
+        redlock.close(SECOND).await.unwrap();
+        let closed = redlock.lead("a", async |_| ()).await;
+        assert!(matches!(closed, Err(Error::Closed)), "{closed:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_spawned_leader_keeps_its_state_from_one_term_to_the_next() {
+        let memory = InMemory::new();
+        let (redlock, mut tokens) = (memory.builder().build().unwrap(), Vec::new());
+        let leader = tokio::spawn(redlock.lead_with_state("a", async move |term| {
+            tokens.push(u64::from(term.fencing_token()));
+            if tokens.len() == 1 {
+                assert!(memory.lose("a"));
+                std::future::pending::<()>().await;
+            }
+            tokens.clone()
+        }));
+        let tokens = leader.await.unwrap().unwrap();
+        assert!(matches!(tokens[..], [first, second] if first < second), "{tokens:?}");
+    }
+}

@@ -1,0 +1,142 @@
+//! Turns a failed attempt into an event, a decision on whether to retry, and an error.
+
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use crate::error::{Error, NodeError, any_quarantined};
+use crate::lock::acquire::LockParams;
+use crate::lock::acquire::occupancy::Occupancy;
+use crate::lock::algorithm::AcquireFailure;
+use crate::lock::client::Client;
+use crate::lock::hold::no_quorum;
+use crate::lock::wait::timing::WaitLimit;
+use crate::observe::Event;
+use crate::quorum::node_status::{may_vote_sooner, quarantine_left};
+
+/// Emits the event for a failed attempt, and records the round-trip time of a denial.
+pub(crate) fn on_failure(
+    client: &Client,
+    params: &LockParams,
+    time_limit: Duration,
+    failure: &AcquireFailure,
+) {
+    let resources = || params.spec.keys.resources().clone();
+    match failure {
+        AcquireFailure::Denied { took, .. } => {
+            if let Some(took) = took {
+                client.round_trip.note(*took, time_limit);
+            }
+            client.nodes.events.emit(|| Event::Denied { resources: resources() });
+        }
+        AcquireFailure::NoQuorum(failures) | AcquireFailure::ForeignKey(failures) => client
+            .nodes
+            .events
+            .emit(|| Event::AcquireFailed { resources: resources(), failures: failures.clone() }),
+        AcquireFailure::TooLate { .. } => client
+            .nodes
+            .events
+            .emit(|| Event::AcquireFailed { resources: resources(), failures: Vec::new() }),
+    }
+}
+
+/// Returns `true` if no further attempt can succeed within the call's wait timeout.
+///
+/// This is the case if foreign keys block the lock, if too many nodes are misconfigured, or if
+/// their quarantine outlasts the timeout.
+pub(crate) fn should_stop_retrying(
+    client: &Client,
+    params: &LockParams,
+    failure: &AcquireFailure,
+    limit: &mut WaitLimit,
+) -> bool {
+    let AcquireFailure::NoQuorum(failures) = failure else {
+        return matches!(failure, AcquireFailure::ForeignKey(_));
+    };
+    if failure.is_final(params.needed(client), &client.nodes) {
+        return true;
+    }
+    // Keep trying if an unreachable node could recover and complete the quorum before any
+    // quarantine ends.
+    any_quarantined(failures)
+        && !may_vote_sooner(&client.statuses(), params.needed(client))
+        && time_in_quarantine(client, params)
+            .is_some_and(|left| !limit.outlasts(left, client.nodes.clock.now()))
+}
+
+/// Returns the time until enough nodes can grant the lock, if quarantines are the only
+/// obstacle.
+fn time_in_quarantine(client: &Client, params: &LockParams) -> Option<Duration> {
+    quarantine_left(&client.statuses(), params.needed(client))
+}
+
+/// Checks whether a denial was caused by foreign keys, and if so returns the error for the
+/// caller.
+///
+/// A foreign key has no expiry, so it is not a lock and waiting for it would be pointless. The
+/// replies to the rollback reveal such keys. This waits for those replies until `end`, and
+/// returns [`Error::Closed`] if the handle is closed in the meantime.
+pub(crate) async fn check_foreign_key(
+    client: &Client,
+    params: &LockParams,
+    failure: &mut AcquireFailure,
+    end: Instant,
+) -> Option<Error> {
+    let AcquireFailure::Denied { undo, .. } = failure else { return None };
+    if params.choice.is_some() {
+        // With `any_of`, a foreign key only makes one of the locks unavailable.
+        return None;
+    }
+    let needed = params.needed(client);
+    let mut undo = undo.take()?;
+    let survey = Occupancy::collect(
+        &client.nodes,
+        needed,
+        &mut undo,
+        end,
+        Occupancy::is_foreign_key_decided,
+    );
+    match client.unless_closed(pin!(survey)).await {
+        Ok(survey) => survey
+            .reject_foreign_keys()
+            .err()
+            .map(|failures| foreign_key_error(client, params, failures)),
+        Err(closed) => Some(closed),
+    }
+}
+
+/// Emits the event and builds the error for a lock that is blocked by keys without an expiry.
+pub(crate) fn foreign_key_error(
+    client: &Client,
+    params: &LockParams,
+    failures: Vec<NodeError>,
+) -> Error {
+    let resources = params.spec.keys.resources();
+    client
+        .nodes
+        .events
+        .emit(|| Event::AcquireFailed { resources: resources.clone(), failures: failures.clone() });
+    Error::ForeignKey { resources: resources.clone(), failures }
+}
+
+/// Converts a failed attempt into the error that the caller sees.
+pub(crate) fn acquire_error(
+    client: &Client,
+    params: &LockParams,
+    failure: AcquireFailure,
+    waited: Duration,
+) -> Error {
+    let resources = params.spec.keys.resources().clone();
+    match failure {
+        AcquireFailure::Denied { .. } => Error::Held { resources, waited, holders: Vec::new() },
+        AcquireFailure::NoQuorum(failures) => match time_in_quarantine(client, params) {
+            Some(ends_in) if any_quarantined(&failures) => {
+                Error::Quarantined { resources, ends_in, failures }
+            }
+            _ => no_quorum(&client.nodes, &params.spec, failures),
+        },
+        AcquireFailure::ForeignKey(failures) => Error::ForeignKey { resources, failures },
+        AcquireFailure::TooLate { took } => {
+            Error::TooLate { resources, took, validity: params.spec.validity.length() }
+        }
+    }
+}

@@ -1,0 +1,336 @@
+//! Acquires locks by making attempts until one succeeds or the caller's wait timeout expires.
+//!
+//! - [`lock`] makes the first attempt, which is enough for an uncontended lock.
+//!   `retry_loop.rs` makes all later attempts, and finishes the call when its time is up.
+//! - [`try_lock`] makes one attempt. If that is denied, `split_vote.rs` determines whether
+//!   another client holds the lock or merely requested it at the same time.
+//! - An `any_of` call accepts any one of several locks. `wait/slots.rs` picks the lock that
+//!   each attempt requests.
+//!
+//! A *round* (`lock/algorithm.rs`) sends a request to every node and counts the replies. An
+//! *attempt* (`attempt.rs`) normally runs one round.
+
+mod attempt;
+mod failure;
+mod occupancy;
+mod retry_loop;
+mod shared_read;
+mod split_vote;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::Either;
+
+use self::attempt::attempt_direct;
+use self::failure::acquire_error;
+use self::retry_loop::wait_and_retry;
+use self::shared_read::{attempt_shared, has_joinable_lease};
+use self::split_vote::{reply_timeout, resolve_split_vote};
+use crate::error::Error;
+use crate::holders::Holder;
+use crate::lock::algorithm::AcquireFailure;
+use crate::lock::client::Client;
+use crate::lock::connect::connect_until;
+use crate::lock::guard::Guard;
+use crate::lock::hold::renewer::AutoExtend;
+use crate::lock::wait::priority::check_for_waiters;
+use crate::lock::wait::slots::SlotAttempt;
+use crate::lock::wait::timing::{WaitLimit, slot};
+use crate::lock::wait::waiter_keys::Caller;
+use crate::quorum::message::Access;
+use crate::quorum::node::CONNECT_TIMEOUT;
+use crate::quorum::notice::QueueId;
+use crate::quorum::retakes::RetakeAction;
+use crate::quorum::spec::LockSpec;
+use crate::resources::Keys;
+use crate::runtime::clock::saturating_add;
+
+/// A lock request whose input has been validated.
+#[derive(Clone, Debug)]
+pub(crate) struct LockParams {
+    pub(crate) spec: LockSpec,
+    /// For `any_of`, the locks to choose from. They are sorted, so that an index means the same to
+    /// every client. `spec` then contains the keys of all of them.
+    pub(crate) choice: Option<Box<[Keys]>>,
+    pub(crate) wait_for: Option<Duration>,
+    pub(crate) max_hold: Option<Duration>,
+    pub(crate) auto_extend: AutoExtend,
+    /// See [`crate::lock::algorithm::acquire`]. This is boxed because only waiting calls use it.
+    pub(crate) split_timeout: Option<Box<Duration>>,
+}
+
+impl LockParams {
+    /// Returns the locks that would satisfy the request: the choices of `any_of`, or else the
+    /// single requested lock.
+    pub(crate) fn locks(&self) -> &[Keys] {
+        self.choice.as_deref().unwrap_or_else(|| std::slice::from_ref(&self.spec.keys))
+    }
+
+    /// Returns the number of nodes that must grant the lock.
+    fn needed(&self, client: &Client) -> usize {
+        self.spec.fencing.needed(client.nodes.quorum())
+    }
+
+    /// Builds the request for the lock at `index` of an `any_of` call.
+    fn choose(&self, index: usize) -> Option<Self> {
+        let Self { wait_for, max_hold, auto_extend, .. } = *self;
+        let keys = self.choice.as_deref()?.get(index)?.clone();
+        let spec = LockSpec { keys, ..self.spec.clone() };
+        Some(Self { spec, choice: None, wait_for, max_hold, auto_extend, split_timeout: None })
+    }
+}
+
+/// The lock that an attempt of an `any_of` call requests.
+struct ChosenSlot<'a> {
+    params: LockParams,
+    attempt: SlotAttempt<'a>,
+}
+
+/// Acquires a lock, waiting for as long as another client holds it.
+///
+/// The first attempt is made outside the retry loop, so that an uncontended lock does not pay
+/// for setting up the wait.
+pub(crate) async fn lock(client: &Arc<Client>, params: &LockParams) -> Result<Guard, Error> {
+    let started = client.nodes.clock.now();
+    client.check_open()?;
+    let limit = WaitLimit::new(started, params.wait_for);
+    // Read the average round-trip time before the first attempt updates it. A new handle's
+    // first attempt is slow, and would be the only sample in the average.
+    let round_trip = client.round_trip.average();
+    let chosen = choose_slot(client, params, None);
+    let asked = chosen.as_ref().map_or(params, |chosen| &chosen.params);
+    if would_overtake(client, params, asked, started)
+        && has_time_to_queue(client, params, round_trip)
+    {
+        drop(chosen);
+        return Box::pin(wait_and_retry(client, params, limit, round_trip, None)).await;
+    }
+    let first = if client.nodes.are_settled() {
+        make_attempt(client, asked, asked.spec.time_limit, started).await
+    } else {
+        // Only the first few locks of a handle wait for connections. Boxing this path keeps the
+        // future small for all the others.
+        Box::pin(connect_and_attempt(client, asked, started)).await
+    };
+    if let Some(chosen) = chosen {
+        chosen.attempt.finish(first.as_ref().ok().map(Guard::lease));
+    }
+    match first {
+        Ok(guard) => Ok(guard),
+        // The retry loop is boxed too, because most locks are uncontended.
+        Err(failure) => {
+            Box::pin(wait_and_retry(client, params, limit, round_trip, Some(failure))).await
+        }
+    }
+}
+
+/// Makes one attempt. Readers share the attempt with the other tasks of their handle.
+pub(crate) fn make_attempt<'a>(
+    client: &'a Arc<Client>,
+    params: &'a LockParams,
+    time_limit: Duration,
+    start: Instant,
+) -> impl Future<Output = Result<Guard, AcquireFailure>> + Send + 'a {
+    match params.spec.access {
+        Access::Exclusive => Either::Left(attempt_direct(client, params, time_limit, start)),
+        Access::Shared => {
+            Either::Right(Box::pin(attempt_shared(client, params, time_limit, start)))
+        }
+    }
+}
+
+/// Waits for the first connections of a new handle, then makes the first attempt.
+async fn connect_and_attempt(
+    client: &Arc<Client>,
+    params: &LockParams,
+    started: Instant,
+) -> Result<Guard, AcquireFailure> {
+    // Even with a wait timeout of zero, allow one request timeout for connecting, so that the
+    // call can send one request.
+    let once = saturating_add(started, params.spec.time_limit);
+    let end = WaitLimit::new(started, params.wait_for).end().map(|end| end.max(once));
+    let is_connected = connect_until(client, params.needed(client), end).await;
+    // If connecting timed out, there are no replies to wait for. The attempt then only collects
+    // each node's error.
+    let time_limit = if is_connected { params.spec.time_limit } else { Duration::ZERO };
+    // Read the clock again, so that the time spent connecting does not shorten the validity.
+    let mut attempted = make_attempt(client, params, time_limit, client.nodes.clock.now()).await;
+    if let Err(AcquireFailure::NoQuorum(failures)) = &mut attempted
+        && !is_connected
+    {
+        // Do not blame the healthy nodes, which were given no time to reply.
+        failures.retain(|failure| !client.may_grant(failure.node()));
+    }
+    attempted
+}
+
+/// Returns whether an immediate attempt at the lock `asked` would overtake waiting calls.
+#[inline]
+fn would_overtake(client: &Client, params: &LockParams, asked: &LockParams, now: Instant) -> bool {
+    let action = client.nodes.retakes.note_request(&asked.spec.keys, now);
+    if action != RetakeAction::Nothing {
+        make_way_for_waiters(client, action, params, &asked.spec.keys, now);
+    }
+    // A task that reads the same names twice in a row must not wait for its own first read.
+    client.queues.has_waiters(params.locks(), params.spec.access, now)
+        && !has_joinable_lease(client, params, now)
+}
+
+/// Keeps a call that retakes the lock on `retaken` from starving the calls of other clients.
+#[cold]
+fn make_way_for_waiters(
+    client: &Client,
+    action: RetakeAction,
+    params: &LockParams,
+    retaken: &Keys,
+    now: Instant,
+) {
+    let caller = describe_call(client, params, now);
+    if action == RetakeAction::Yield {
+        client.queues.note_claim(caller.queue, now);
+    } else if action == RetakeAction::Check
+        || !client.nodes.list.iter().any(|node| node.can_store_queues())
+    {
+        let retakes = Arc::clone(&client.nodes.retakes);
+        let retaken = retaken.clone();
+        check_for_waiters(&caller, move || retakes.note_waiter(&retaken, now));
+    }
+}
+
+/// Returns `true` if the wait timeout is long enough to join the queue.
+///
+/// `Pacing::plan` reserves time for the request that follows the wait. Queueing needs as much
+/// time again, so the timeout must exceed twice that reserve. A call with less time sends its
+/// only request immediately.
+fn has_time_to_queue(client: &Client, params: &LockParams, round_trip: Duration) -> bool {
+    let reserve = client.settings.retry.delays(round_trip, &client.entropy).shortest();
+    let least = reserve.saturating_mul(2).max(slot(round_trip).saturating_mul(6));
+    params.wait_for.is_none_or(|limit| limit > least)
+}
+
+/// Describes a call that began at `started`, for the wait queues.
+fn describe_call<'a>(client: &'a Client, params: &'a LockParams, started: Instant) -> Caller<'a> {
+    let Client { nodes, entropy, queues, waiter_keys, slow_nodes, round_trip, .. } = client;
+    Caller {
+        spec: &params.spec,
+        locks: params.locks(),
+        queue: QueueId::new(params.locks()),
+        started,
+        client: client.id,
+        nodes,
+        entropy,
+        queues,
+        waiter_keys,
+        slow_nodes,
+        round_trip,
+    }
+}
+
+/// Acquires a lock if it is free. Returns `None` if another client holds it.
+pub(crate) async fn try_lock(
+    client: &Arc<Client>,
+    params: &LockParams,
+) -> Result<Option<Guard>, Error> {
+    client.check_open()?;
+    connect_until(client, params.needed(client), None).await;
+    let retry = match try_connected(client, params).await {
+        // Boxed to keep this rare path out of the future.
+        Err(error) => Box::pin(try_on_new_connections(client, params, error)),
+        outcome => return outcome,
+    };
+    retry.await
+}
+
+/// Like [`try_lock`], but assumes that the nodes are already connected.
+async fn try_connected(client: &Arc<Client>, params: &LockParams) -> Result<Option<Guard>, Error> {
+    if params.choice.is_some() {
+        return Box::pin(try_any(client, params)).await;
+    }
+    let now = client.nodes.clock.now();
+    match make_attempt(client, params, params.spec.time_limit, now).await {
+        Ok(guard) => Ok(Some(guard)),
+        // Readers make one joint attempt (`shared_read.rs`), which handles its own rollback.
+        Err(AcquireFailure::Denied { undo: None, .. }) => Ok(None),
+        // Boxed because most locks are uncontended.
+        Err(failure) => {
+            client.unless_closed(Box::pin(resolve_split_vote(client, params, failure))).await?
+        }
+    }
+}
+
+/// Repeats a `try_lock` that has failed with `error`, if stale connections may be the cause.
+async fn try_on_new_connections(
+    client: &Arc<Client>,
+    params: &LockParams,
+    error: Error,
+) -> Result<Option<Guard>, Error> {
+    let (Error::NoQuorum { failures, .. } | Error::Quarantined { failures, .. }) = &error else {
+        return Err(error);
+    };
+    let replaced =
+        client.nodes.replace_stale_connections(failures, params.needed(client), CONNECT_TIMEOUT);
+    if !client.unless_closed(replaced).await? {
+        return Err(error);
+    }
+    try_connected(client, params).await
+}
+
+/// Picks the lock for the next attempt of a waiting `any_of` call, which is the one at index
+/// `preferred` if that is given. Returns `None` for other calls.
+fn choose_slot<'a>(
+    client: &'a Client,
+    params: &LockParams,
+    preferred: Option<usize>,
+) -> Option<Box<ChosenSlot<'a>>> {
+    let default = default_choice(client, params)?;
+    let attempt = client.slots.choose(&params.spec.keys, params.locks().len(), default, preferred);
+    let params = params.choose(attempt.index)?;
+    Some(Box::new(ChosenSlot { params, attempt }))
+}
+
+/// Returns the index of the `any_of` lock that this handle tries first.
+///
+/// The index is derived from the client ID, so it is constant for a handle and usually differs
+/// between handles. If the lock at that index is free, the call takes one round trip, however
+/// many locks there are to choose from.
+fn default_choice(client: &Client, params: &LockParams) -> Option<usize> {
+    let count = u128::try_from(params.choice.as_deref()?.len()).ok()?;
+    usize::try_from(client.id.as_u128().checked_rem(count)?).ok()
+}
+
+/// Acquires one lock of an `any_of` call, if any is free. Tries the handle's default choice
+/// first, then each lock that no client holds.
+async fn try_any(client: &Arc<Client>, params: &LockParams) -> Result<Option<Guard>, Error> {
+    let choice = params.choice.as_deref().unwrap_or_default();
+    let time_limit = params.spec.time_limit;
+    let first = default_choice(client, params).unwrap_or_default();
+    let Some(default) = params.choose(first) else { return Ok(None) };
+    let took = match make_attempt(client, &default, time_limit, client.nodes.clock.now()).await {
+        Ok(guard) => return Ok(Some(guard)),
+        Err(AcquireFailure::Denied { took, .. }) => took,
+        Err(failure) => return Err(acquire_error(client, &default, failure, Duration::ZERO)),
+    };
+    let end = saturating_add(client.nodes.clock.now(), reply_timeout(client, took, time_limit));
+    // If the nodes do not report the holders in time, try every lock.
+    let held = client.holders_by(&params.spec, end).await;
+    let held = held.map(|holders| holders.by_quorum).unwrap_or_default();
+    // Retry the default choice last, because its denial may have been a split vote.
+    for index in (1..=choice.len()).map(|offset| (first + offset) % choice.len()) {
+        let Some(one) = params.choose(index).filter(|one| !is_held(&one.spec.keys, &held)) else {
+            continue;
+        };
+        match try_connected(client, &one).await {
+            // A foreign key (one that never expires, and so is not a lock) rules out only this
+            // choice.
+            Ok(None) | Err(Error::ForeignKey { .. }) => {}
+            outcome => return outcome,
+        }
+    }
+    Ok(None)
+}
+
+/// Returns `true` if any of `holders` holds one of the resources of `lock`.
+pub(crate) fn is_held(lock: &Keys, holders: &[Holder]) -> bool {
+    lock.resources().names().any(|name| holders.iter().any(|holder| holder.resource == name))
+}

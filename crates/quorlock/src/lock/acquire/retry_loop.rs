@@ -1,0 +1,244 @@
+//! Alternates between waiting and attempting, for a call whose first attempt failed or was skipped.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join;
+
+use crate::error::Error;
+use crate::holders::Holder;
+use crate::lock::acquire::failure::{acquire_error, check_foreign_key, should_stop_retrying};
+use crate::lock::acquire::{
+    LockParams, choose_slot, describe_call, is_held, make_attempt, try_connected,
+};
+use crate::lock::algorithm::AcquireFailure;
+use crate::lock::client::Client;
+use crate::lock::guard::Guard;
+use crate::lock::wait::Waiter;
+use crate::lock::wait::timing::{Pacing, Timing, WaitLimit, slot, straggler_timeout};
+use crate::quorum::notice::QueueId;
+use crate::quorum::retry::Retry;
+use crate::runtime::clock::{saturating_add, sleep};
+
+/// How many round trips the nodes are given to report who holds the lock, even if that exceeds the
+/// caller's wait timeout.
+const REPORT_ROUND_TRIPS: u32 = 2;
+
+/// Alternates between waiting and attempting until the lock is acquired or the wait timeout
+/// expires.
+///
+/// `first` is the failure of the first attempt, or `None` if that attempt was skipped because
+/// other calls were already waiting.
+pub(super) async fn wait_and_retry(
+    client: &Arc<Client>,
+    params: &LockParams,
+    limit: WaitLimit,
+    round_trip: Duration,
+    first: Option<AcquireFailure>,
+) -> Result<Guard, Error> {
+    let clock = &client.nodes.clock;
+    let time_limit = params.spec.time_limit;
+    let mut pacing = Pacing {
+        limit,
+        delays: client.settings.retry.delays(round_trip, &client.entropy),
+        entropy: &client.entropy,
+        slot: slot(round_trip),
+        is_untried: first.is_none(),
+        has_default_retry: client.settings.retry == Retry::DEFAULT,
+    };
+    let started = limit.started();
+    let caller = describe_call(client, params, started);
+    let mut waiter = None;
+    let mut has_failed_before = false;
+    let mut failure = first.unwrap_or(AcquireFailure::UNKNOWN_HOLDER);
+    if !failure.is_denied() {
+        failure = match Box::pin(attempt_on_new_connections(client, params, failure)).await {
+            Ok(guard) => return Ok(guard),
+            Err(failure) => failure,
+        };
+    }
+    loop {
+        if should_stop_retrying(client, params, &failure, &mut pacing.limit) {
+            return Err(acquire_error(client, params, failure, Duration::ZERO));
+        }
+        // The first attempt of a new handle provides the first sample.
+        pacing.slot = slot(client.round_trip.average());
+        let timing = pacing.plan(clock.now(), failure.is_denied());
+        if timing.is_over {
+            drop(waiter);
+            return Box::pin(last_try_or_error(client, params, failure, started, timing.latest))
+                .await;
+        }
+        let poll_at = saturating_add(clock.now(), timing.poll).min(timing.latest);
+        if let Some(error) = check_foreign_key(client, params, &mut failure, poll_at).await {
+            return Err(error);
+        }
+        let free = if let AcquireFailure::Denied { by, .. } = failure {
+            has_failed_before = false;
+            let waiter = waiter.get_or_insert_with(|| Waiter::new(&caller));
+            wait_for_turn(client, waiter, &timing, by).await?
+        } else {
+            // A call that keeps missing a quorum must not hold up the calls behind it. It
+            // regains its position if it joins the queue again.
+            if std::mem::replace(&mut has_failed_before, true) {
+                waiter = None;
+            }
+            client.unless_closed(clock.sleep_until(poll_at)).await?;
+            None
+        };
+        client.check_open()?;
+        let now = clock.now();
+        // Near the end of the wait timeout, an attempt gets only the remaining time. The first
+        // one gets the full time, because the call has no other result to report.
+        let time = if pacing.is_untried { time_limit } else { pacing.limit.cut(time_limit, now) };
+        // Slow nodes may be needed for a quorum, so never give up on them twice in a row.
+        let may_hurry = failure.is_prompt_denial() && now < timing.latest;
+        // Boxed to keep the call small while it waits.
+        match Box::pin(attempt_again(client, params, free, may_hurry, time, now)).await {
+            Ok(guard) => return Ok(guard),
+            // The nodes had too little time, so the previous failure says more.
+            Err(AcquireFailure::NoQuorum(_)) if time < time_limit => {}
+            Err(new) => failure = new,
+        }
+        pacing.is_untried = false;
+    }
+}
+
+/// Repeats the first attempt of a waiting call, if stale connections may have caused its
+/// `failure`. The wait timeout may be too short for the retry loop to do that.
+async fn attempt_on_new_connections(
+    client: &Arc<Client>,
+    params: &LockParams,
+    failure: AcquireFailure,
+) -> Result<Guard, AcquireFailure> {
+    let AcquireFailure::NoQuorum(failures) = &failure else { return Err(failure) };
+    let time_limit = params.spec.time_limit;
+    let replaced =
+        client.nodes.replace_stale_connections(failures, params.needed(client), time_limit);
+    if client.closing.unless(replaced).await != Some(true) {
+        return Err(failure);
+    }
+    attempt_again(client, params, None, false, time_limit, client.nodes.clock.now()).await
+}
+
+/// Makes an attempt after a wait. For `any_of`, `free` is the index of a lock that seemed free.
+///
+/// The previous holder's release may not have reached every node yet. If `may_hurry` is set, the
+/// attempt does not wait for slow nodes to settle the resulting split vote.
+async fn attempt_again(
+    client: &Arc<Client>,
+    params: &LockParams,
+    free: Option<usize>,
+    may_hurry: bool,
+    time_limit: Duration,
+    now: Instant,
+) -> Result<Guard, AcquireFailure> {
+    let chosen = choose_slot(client, params, free);
+    let mut asked = chosen.as_ref().map_or(params, |chosen| &chosen.params).clone();
+    if may_hurry {
+        let timeout = straggler_timeout(slot(client.round_trip.average()));
+        asked.split_timeout = Some(Box::new(timeout));
+    }
+    let outcome = make_attempt(client, &asked, time_limit, now).await;
+    if outcome.is_ok() && client.queues.has_claimant(QueueId::new(params.locks()), now) {
+        // The handle would forget about the claim during a long hold.
+        client.nodes.retakes.note_waiter(&asked.spec.keys, now);
+    }
+    if let Some(chosen) = chosen {
+        chosen.attempt.finish(outcome.as_ref().ok().map(Guard::lease));
+    }
+    outcome
+}
+
+/// Waits until it is the call's turn, or until it is time for its last attempt. See
+/// [`Waiter::wait`] for `denied_by` and the result.
+async fn wait_for_turn(
+    client: &Client,
+    waiter: &mut Waiter<'_>,
+    timing: &Timing,
+    denied_by: Option<usize>,
+) -> Result<Option<usize>, Error> {
+    let turn = async {
+        tokio::select! {
+            biased;
+            () = client.nodes.clock.sleep_until(timing.latest) => None,
+            free = waiter.wait(timing, denied_by) => free,
+        }
+    };
+    // Pass a reference, because each nested `async fn` would store another copy of the future.
+    client.unless_closed(pin!(turn)).await
+}
+
+/// Finishes a call that began at `started`: waits until its wait timeout expires at `end`, and
+/// then usually returns an error.
+///
+/// If the lock was denied but no client holds it, the denial came from a split vote. The call
+/// then makes one last try, which resolves the split vote and may still acquire the lock.
+async fn last_try_or_error(
+    client: &Arc<Client>,
+    params: &LockParams,
+    mut failure: AcquireFailure,
+    started: Instant,
+    end: Instant,
+) -> Result<Guard, Error> {
+    let clock = &client.nodes.clock;
+    let mut found = Vec::new();
+    if failure.is_denied() {
+        let foreign =
+            check_foreign_key(client, params, &mut failure, report_deadline(client, params, end));
+        // Run both queries concurrently, so that the caller waits for only one round trip.
+        match join(foreign, holders_at(client, params, end)).await {
+            (Some(error), _) => return Err(error),
+            (None, holders) => found = holders,
+        }
+    }
+    client.unless_closed(clock.sleep_until(end)).await?;
+    if failure.is_denied() && params.locks().iter().any(|lock| !is_held(lock, &found)) {
+        if let Some(guard) = try_connected(client, params).await? {
+            return Ok(guard);
+        }
+        found = holders_for_error(client, params, clock.now()).await;
+    }
+    let waited = clock.now().saturating_duration_since(started);
+    let mut error = acquire_error(client, params, failure, waited);
+    if let Error::Held { holders, .. } = &mut error {
+        *holders = found;
+    }
+    Err(error)
+}
+
+/// Returns the deadline for the nodes to report whose keys caused a denial. This is the end of
+/// the wait timeout (`end`), or later if that would leave the nodes no time to reply.
+fn report_deadline(client: &Client, params: &LockParams, end: Instant) -> Instant {
+    let timeout = slot(client.round_trip.average().saturating_mul(REPORT_ROUND_TRIPS));
+    // Never allow more than this lock's request timeout. The average can exceed it if it was
+    // measured while the nodes were slow, by locks with a much longer TTL and request timeout.
+    let timeout = timeout.min(params.spec.time_limit);
+    saturating_add(client.nodes.clock.now(), timeout).max(end)
+}
+
+/// Returns the holders of the lock shortly before the time `end`.
+///
+/// The call stops waiting early by an estimate of the round trip. If the nodes reply much sooner,
+/// they are asked again, because the holder may leave in the time that remains.
+async fn holders_at(client: &Client, params: &LockParams, end: Instant) -> Vec<Holder> {
+    let clock = &client.nodes.clock;
+    let asked = clock.now();
+    let holders = holders_for_error(client, params, end).await;
+    let now = clock.now();
+    let round_trip = slot(now.saturating_duration_since(asked));
+    let spare = end.saturating_duration_since(now).saturating_sub(round_trip);
+    if spare.is_zero() || client.unless_closed(sleep(&**clock, spare)).await.is_err() {
+        return holders;
+    }
+    holders_for_error(client, params, end).await
+}
+
+/// Returns the holders of the lock for [`Error::Held`], or an empty list if the nodes do not
+/// report them in time.
+async fn holders_for_error(client: &Client, params: &LockParams, end: Instant) -> Vec<Holder> {
+    let end = report_deadline(client, params, end);
+    let holders = client.unless_closed(client.holders_by(&params.spec, end)).await;
+    holders.and_then(|it| it).map(|holders| holders.by_quorum).unwrap_or_default()
+}

@@ -1,0 +1,214 @@
+//! Lets the tasks of one handle share a read lock by joining its current lease or attempt.
+//!
+//! A lease accepts new tasks for at most one request timeout, and only until the first task leaves
+//! it. After that, the next task must contact the nodes again, and they deny it if a writer is
+//! waiting. A stream of readers therefore cannot starve a writer, which waits for at most two
+//! reads: those already in progress, and those that joined them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+
+use crate::error::{Error, NodeError, NodeErrorKind};
+use crate::lock::acquire::LockParams;
+use crate::lock::acquire::attempt::attempt_direct;
+use crate::lock::acquire::failure::check_foreign_key;
+use crate::lock::algorithm::AcquireFailure;
+use crate::lock::client::{
+    Client, SharedAttempt, SharedFailure, SharedGuard, SharedRead, SharedReadSettings,
+};
+use crate::lock::guard::Guard;
+use crate::lock::hold::{HeldLease, Joining};
+use crate::quorum::message::Access;
+use crate::runtime::clock::saturating_add;
+
+/// A lease can be joined for at most `max_hold` divided by this number. `max_hold` counts from when
+/// the lease was acquired, so a task that joins later loses that much of it.
+const JOIN_WINDOW_DIVISOR: u32 = 20;
+
+/// Something that a task can join to get a read lock.
+enum Joinable {
+    Lease(Arc<HeldLease>),
+    /// An attempt in progress, with its start time and its deadline.
+    Attempt(SharedAttempt, Instant, Instant),
+}
+
+/// Makes one attempt to acquire a read lock, shared with all tasks that are making the same
+/// request.
+pub(crate) async fn attempt_shared(
+    client: &Arc<Client>,
+    params: &LockParams,
+    time_limit: Duration,
+    start: Instant,
+) -> Result<Guard, AcquireFailure> {
+    let clock = &client.nodes.clock;
+    let end = saturating_add(start, time_limit);
+    loop {
+        let now = clock.now();
+        let (attempt, began, ends) = match join_or_start(client, params, now, end) {
+            Joinable::Lease(held) => return Ok(client.share_guard(held)),
+            Joinable::Attempt(attempt, began, ends) => (attempt, began, ends),
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = attempt => outcome,
+            // This task may have an earlier deadline than the shared attempt.
+            () = clock.sleep_until(end), if end < ends => return Err(timed_out(client)),
+        };
+        match outcome {
+            Ok(won) => {
+                let guard = claim_guard(client, won, params.spec.time_limit);
+                // This process may have been paused since the attempt finished.
+                let now = clock.now();
+                let counts = now < params.spec.validity.verdict_by(began);
+                match guard.filter(|guard| counts && guard.is_valid()) {
+                    Some(guard) => return Ok(guard),
+                    None if now >= end => {
+                        let took = now.saturating_duration_since(start);
+                        return Err(AcquireFailure::TooLate { took });
+                    }
+                    None => {}
+                }
+            }
+            // This task may have no other attempt, so it must wait for slow nodes.
+            Err(SharedFailure::Denied { is_hurried: true, .. })
+                if params.split_timeout.is_none() && clock.now() < end => {}
+            // A failure applies to this task only if the attempt covered the task's whole
+            // request timeout. An earlier attempt may have seen a holder that has since left,
+            // so try again while there is time.
+            Err(failed) if began >= start && ends >= end => return Err(failed.into()),
+            Err(failed) if clock.now() >= end => return Err(failed.into()),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Returns a failure that reports every node as not having replied.
+fn timed_out(client: &Client) -> AcquireFailure {
+    let names = client.nodes.names.iter();
+    let failures = names.map(|name| NodeError::new(name, NodeErrorKind::NoAnswer.into()));
+    AcquireFailure::NoQuorum(failures.collect())
+}
+
+/// Returns whether `params` request a read lock whose lease this handle has only just acquired.
+pub(crate) fn has_joinable_lease(client: &Client, params: &LockParams, now: Instant) -> bool {
+    let lease = |reading: &mut SharedRead| joinable_lease(reading, now);
+    params.spec.access == Access::Shared
+        && client
+            .reads
+            .with(&params.spec.keys, shared_settings(client, params), lease)
+            .is_some_and(|held| held.accepts_late_tasks())
+}
+
+/// Joins the handle's current lease or attempt if possible, or else starts a new attempt.
+fn join_or_start(
+    client: &Arc<Client>,
+    params: &LockParams,
+    now: Instant,
+    end: Instant,
+) -> Joinable {
+    client.reads.with(&params.spec.keys, shared_settings(client, params), |reading| {
+        if let Some(held) = joinable_lease(reading, now)
+            && held.join(Joining::Late)
+        {
+            return Joinable::Lease(held);
+        }
+        if let Some((attempt, began, ends)) = &reading.attempt
+            && let Some(attempt) = attempt.upgrade().filter(|it| it.peek().is_none())
+        {
+            return Joinable::Attempt(attempt, *began, *ends);
+        }
+        let time_limit = end.saturating_duration_since(now);
+        let attempt = run_shared_attempt(Arc::clone(client), params.clone(), time_limit, now);
+        let attempt = attempt.boxed().shared();
+        reading.attempt = attempt.downgrade().map(|it| (it, now, end));
+        Joinable::Attempt(attempt, now, end)
+    })
+}
+
+/// Returns the settings that must match for tasks to share a lease.
+fn shared_settings(client: &Client, params: &LockParams) -> SharedReadSettings {
+    let LockParams { max_hold, auto_extend, .. } = *params;
+    let ttl = params.spec.validity.ttl();
+    let runtime = client.nodes.spawner.runtime();
+    SharedReadSettings { ttl, max_hold, auto_extend, runtime }
+}
+
+/// Runs the shared attempt. If it succeeds, makes the lease available for other tasks to join.
+async fn run_shared_attempt(
+    client: Arc<Client>,
+    params: LockParams,
+    time_limit: Duration,
+    start: Instant,
+) -> Result<Arc<SharedGuard>, SharedFailure> {
+    let spec = &params.spec;
+    let mut failure = match attempt_direct(&client, &params, time_limit, start).await {
+        Ok(guard) => {
+            let join_window = params.max_hold.map_or(spec.time_limit, |max_hold| {
+                spec.time_limit.min(max_hold / JOIN_WINDOW_DIVISOR)
+            });
+            let lease = (guard.lease(), saturating_add(start, join_window));
+            client
+                .reads
+                .with(&spec.keys, shared_settings(&client, &params), |it| it.lease = Some(lease));
+            return Ok(Arc::new(SharedGuard::new(guard)));
+        }
+        Err(failure) => failure,
+    };
+    let end = saturating_add(client.nodes.clock.now(), time_limit);
+    if let Some(Error::ForeignKey { failures, .. }) =
+        check_foreign_key(&client, &params, &mut failure, end).await
+    {
+        return Err(SharedFailure::ForeignKey(failures));
+    }
+    Err(match failure {
+        AcquireFailure::Denied { took, held_back, by, .. } => {
+            let is_hurried = took.is_none() && params.split_timeout.is_some();
+            SharedFailure::Denied { took, held_back, by, is_hurried }
+        }
+        AcquireFailure::NoQuorum(failures) => SharedFailure::NoQuorum(failures),
+        AcquireFailure::ForeignKey(failures) => SharedFailure::ForeignKey(failures),
+        AcquireFailure::TooLate { took } => SharedFailure::TooLate { took },
+    })
+}
+
+/// Returns a guard for a task that awaited the shared attempt, or `None` if the lease has
+/// already been released.
+fn claim_guard(client: &Client, won: Arc<SharedGuard>, time_limit: Duration) -> Option<Guard> {
+    let won = match Arc::try_unwrap(won) {
+        Ok(last) => return last.into_guard(),
+        Err(won) => won,
+    };
+    let held = won.lease().filter(|held| held.join(Joining::Awaited))?;
+    // Other tasks have yet to claim their guards. Give them one request timeout, so that a task
+    // that is never polled cannot hold the lease forever.
+    let clock = Arc::clone(&client.nodes.clock);
+    let won = Arc::downgrade(&won);
+    client.nodes.spawner.spawn(Box::pin(async move {
+        clock.sleep_until(saturating_add(clock.now(), time_limit)).await;
+        if let Some(won) = won.upgrade() {
+            won.release();
+        }
+    }));
+    Some(client.share_guard(held))
+}
+
+/// Returns the most recent lease if it is valid, and recent enough to be joined.
+fn joinable_lease(reading: &SharedRead, now: Instant) -> Option<Arc<HeldLease>> {
+    let (lease, _) = reading.lease.as_ref().filter(|(_, until)| now < *until)?;
+    lease.upgrade().filter(|held| held.life.is_valid())
+}
+
+impl From<SharedFailure> for AcquireFailure {
+    fn from(failed: SharedFailure) -> Self {
+        match failed {
+            SharedFailure::Denied { took, held_back, by, .. } => {
+                Self::Denied { took, undo: None, held_back, by }
+            }
+            SharedFailure::NoQuorum(failures) => Self::NoQuorum(failures),
+            SharedFailure::ForeignKey(failures) => Self::ForeignKey(failures),
+            SharedFailure::TooLate { took } => Self::TooLate { took },
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! The state that all clones of a handle share.
+//!
+//! This includes the nodes, the settings, the wait queues and the shared read locks. Tasks that
+//! read the same names share a lease and the attempt to acquire it. The nodes therefore see a
+//! single reader, no matter how many tasks are reading.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use futures::future::{BoxFuture, Shared, WeakShared};
+use tokio::runtime::Id;
+use uuid::Uuid;
+
+use crate::error::{Error, NodeError};
+use crate::holders::{Holders, Listing};
+use crate::lock::guard::Guard;
+use crate::lock::hold::renewer::{AutoExtend, Renewer};
+use crate::lock::hold::{HeldLease, no_quorum};
+use crate::lock::wait::local_queue::LocalQueues;
+use crate::lock::wait::slots::Slots;
+use crate::lock::wait::timing::{AverageRoundTrip, SlowNodes};
+use crate::lock::wait::waiter_keys::WaiterKeys;
+use crate::quorum::Nodes;
+use crate::quorum::lock_value::{Label, LockValue};
+use crate::quorum::node::{CONNECT_TIMEOUT, OnDataLoss};
+use crate::quorum::node_status::NodeStatus;
+use crate::quorum::notice::Subscription;
+use crate::quorum::settings::Settings;
+use crate::quorum::spec::LockSpec;
+use crate::resources::{Keys, Name, Resources};
+use crate::runtime::clock::saturating_add;
+use crate::runtime::{CloseSignal, Entropy, lock, opaque_debug};
+
+/// The minimum number of entries in [`Reads`] at which unused ones are pruned.
+const PRUNE_THRESHOLD: usize = 64;
+
+/// The state behind a [`Redlock`](crate::Redlock).
+#[derive(Debug)]
+pub(crate) struct Client {
+    /// The client ID, which appears in every lock value and in the name of each connection.
+    pub(crate) id: Uuid,
+    pub(crate) label: Option<Label>,
+    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) entropy: Arc<Entropy>,
+    pub(crate) renewer: Renewer,
+    pub(crate) queues: Arc<LocalQueues>,
+    pub(crate) waiter_keys: WaiterKeys,
+    pub(crate) slow_nodes: SlowNodes,
+    pub(crate) slots: Slots,
+    pub(crate) reads: Reads,
+    pub(crate) round_trip: AverageRoundTrip,
+    pub(crate) closing: CloseSignal,
+}
+
+impl Client {
+    pub(crate) fn new(
+        mut nodes: Nodes,
+        settings: Settings,
+        entropy: Arc<Entropy>,
+        id: Uuid,
+        label: Option<Label>,
+        queues: Arc<LocalQueues>,
+    ) -> Self {
+        let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&nodes.spawner));
+        nodes.on_gap = Some(renewer.on_gap());
+        let extend_all: OnDataLoss = Arc::new(renewer.on_data_loss());
+        nodes.list.iter().for_each(|node| node.on_data_loss(Arc::clone(&extend_all)));
+        for (index, node) in nodes.list.iter().enumerate() {
+            let receiver = Arc::clone(&queues);
+            let clock = Arc::clone(&nodes.clock);
+            let on_notice = Arc::new(move |notice| receiver.receive(index, notice, clock.now()));
+            node.subscribe(Subscription { client: id, on_notice });
+        }
+        Self {
+            id,
+            label,
+            nodes: Arc::new(nodes),
+            settings: Arc::new(settings),
+            entropy,
+            renewer,
+            queues,
+            waiter_keys: WaiterKeys::default(),
+            slow_nodes: SlowNodes::default(),
+            slots: Slots::default(),
+            reads: Reads::default(),
+            round_trip: AverageRoundTrip::default(),
+            closing: CloseSignal::default(),
+        }
+    }
+
+    /// Returns an error if the handle is closed or was inherited from a parent process by a fork.
+    pub(crate) fn check_open(&self) -> Result<(), Error> {
+        if self.closing.is_closed() {
+            return Err(Error::Closed);
+        }
+        if self.nodes.coalescer.home().is_forked_child() { Err(Error::Forked) } else { Ok(()) }
+    }
+
+    /// Returns the request timeout for the default TTL.
+    pub(crate) fn time_limit(&self) -> Duration {
+        let settings = &self.settings;
+        // This cannot fail, because `build` has already validated the TTL.
+        let validity = settings.validity(settings.ttl);
+        validity.map_or(Duration::ZERO, |validity| settings.time_limit_for(validity))
+    }
+
+    /// Awaits `work`, or returns [`Error::Closed`] if the handle is closed first.
+    pub(crate) async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        self.closing.unless(work).await.ok_or(Error::Closed)
+    }
+
+    pub(crate) fn statuses(&self) -> Vec<NodeStatus> {
+        self.nodes.list.iter().map(|node| node.status()).collect()
+    }
+
+    /// Returns `true` if the node with this name currently grants locks.
+    pub(crate) fn may_grant(&self, name: &str) -> bool {
+        self.nodes.list.iter().any(|node| **node.name() == *name && node.status().may_grant())
+    }
+
+    pub(crate) fn new_lock_value(&self) -> Arc<LockValue> {
+        Arc::new(LockValue::new(self.id, self.entropy.bytes()).labelled(self.label.clone()))
+    }
+
+    /// Registers a lease that is held as of `now` with the renewal task, and returns its guard.
+    pub(crate) fn new_guard(
+        &self,
+        lease: Arc<HeldLease>,
+        auto_extend: AutoExtend,
+        now: Instant,
+    ) -> Guard {
+        // Record which process owns the lock, because a forked child gets a copy of the guard.
+        let owner = self.nodes.coalescer.home().owner();
+        Guard::new(
+            self.renewer.register(lease, auto_extend, now),
+            Arc::clone(&self.settings),
+            owner,
+        )
+    }
+
+    /// Creates another guard for a shared lease. [`HeldLease::join`] must already have counted it.
+    pub(crate) fn share_guard(&self, held: Arc<HeldLease>) -> Guard {
+        let owner = self.nodes.coalescer.home().owner();
+        Guard::new(self.renewer.share(held), Arc::clone(&self.settings), owner)
+    }
+
+    /// Queries the holders of `resources`, waiting up to the default request timeout for replies.
+    pub(crate) async fn holders(&self, resources: Resources) -> Result<Holders, Error> {
+        let spec = self.settings.spec(resources, None)?;
+        self.check_open()?;
+        self.nodes.connect(self.nodes.len()).await;
+        let end = || saturating_add(self.nodes.clock.now(), spec.time_limit);
+        let holders = self.list_holders(&spec, Listing::Complete, end()).await;
+        if let Err(Error::NoQuorum { failures, .. }) = &holders
+            && self.reconnects_after(failures).await
+        {
+            return self.list_holders(&spec, Listing::Complete, end()).await;
+        }
+        holders
+    }
+
+    /// Returns `true` once the stale connections on which a query has failed are replaced.
+    pub(crate) async fn reconnects_after(&self, failures: &[NodeError]) -> bool {
+        self.nodes.replace_stale_connections(failures, self.nodes.quorum(), CONNECT_TIMEOUT).await
+    }
+
+    /// Queries the holders of the keys in `spec`, waiting for replies until `end`. The result may
+    /// omit some readers, so that the query's cost on the nodes is bounded.
+    pub(crate) async fn holders_by(&self, spec: &LockSpec, end: Instant) -> Result<Holders, Error> {
+        self.list_holders(spec, Listing::BOUNDED, end).await
+    }
+
+    async fn list_holders(
+        &self,
+        spec: &LockSpec,
+        listing: Listing,
+        end: Instant,
+    ) -> Result<Holders, Error> {
+        let nodes = &self.nodes;
+        let reports = nodes.holders(spec.keys.as_slice(), listing, end).await;
+        let mut reports = reports.map_err(|failures| no_quorum(nodes, spec, failures))?;
+        let id = self.id.to_string();
+        for holder in &mut reports.holders {
+            // The nodes report keys, but callers expect lock names without the prefix.
+            holder.resource.drain(..self.settings.prefix.len());
+            holder.is_this_handle = holder.client.as_ref() == Some(&id);
+        }
+        let resources = spec.keys.resources().clone();
+        Ok(Holders::count(resources, reports, nodes.quorum(), nodes.len()))
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        if self.nodes.coalescer.home().is_forked_child() {
+            // Leak the shared state instead of dropping it. Another thread may have held one of its
+            // mutexes at the time of the fork, and that mutex is never unlocked in the child.
+            std::mem::forget(Arc::clone(&self.nodes));
+            self.renewer.forget();
+        }
+    }
+}
+
+/// The settings that must match, in addition to the names, for tasks to share a read lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SharedReadSettings {
+    pub(crate) ttl: Duration,
+    pub(crate) max_hold: Option<Duration>,
+    pub(crate) auto_extend: AutoExtend,
+    /// The runtime that drives the attempt and renews the lease. Both stop if it shuts down.
+    pub(crate) runtime: Option<Id>,
+}
+
+/// An attempt that several tasks can await. It is canceled when the last of them drops it.
+pub(crate) type SharedAttempt = Shared<AttemptFuture>;
+
+type AttemptFuture = BoxFuture<'static, Result<Arc<SharedGuard>, SharedFailure>>;
+
+/// Keeps the lease from a successful shared attempt alive until every waiting task has its guard.
+pub(crate) struct SharedGuard(Mutex<Option<Guard>>);
+
+impl SharedGuard {
+    pub(crate) fn new(guard: Guard) -> Self {
+        Self(Mutex::new(Some(guard)))
+    }
+
+    /// Returns the original guard, which goes to the last waiting task.
+    pub(crate) fn into_guard(self) -> Option<Guard> {
+        self.0.into_inner().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn lease(&self) -> Option<Arc<HeldLease>> {
+        lock(&self.0).as_ref().and_then(|guard| guard.lease().upgrade())
+    }
+
+    /// Drops the original guard, so that tasks that are not being polled cannot keep the lease
+    /// alive.
+    pub(crate) fn release(&self) {
+        let guard = lock(&self.0).take();
+        drop(guard);
+    }
+}
+
+/// The reason that a shared attempt failed, in a form that can be cloned for each waiting task.
+#[derive(Clone, Debug)]
+pub(crate) enum SharedFailure {
+    Denied {
+        took: Option<Duration>,
+        held_back: bool,
+        by: Option<usize>,
+        /// Whether the attempt gave up on slow nodes, which might have completed a quorum.
+        is_hurried: bool,
+    },
+    NoQuorum(Vec<NodeError>),
+    ForeignKey(Vec<NodeError>),
+    TooLate {
+        took: Duration,
+    },
+}
+
+/// The state shared by tasks that read the same names with the same settings.
+pub(crate) struct SharedRead {
+    common: SharedReadSettings,
+    /// The most recent lease, and the deadline for other tasks to join it.
+    pub(crate) lease: Option<(Weak<HeldLease>, Instant)>,
+    /// The attempt in progress, with its start time and the time at which it times out.
+    pub(crate) attempt: Option<(WeakShared<AttemptFuture>, Instant, Instant)>,
+}
+
+impl SharedRead {
+    fn is_unused(&self) -> bool {
+        let has_lease = self.lease.as_ref().is_some_and(|(lease, _)| lease.strong_count() > 0);
+        let has_attempt = self.attempt.as_ref().is_some_and(|(it, ..)| it.upgrade().is_some());
+        !has_lease && !has_attempt
+    }
+}
+
+/// All of a handle's shared reads, indexed by their keys.
+#[derive(Default)]
+pub(crate) struct Reads(Mutex<ReadsByKeys>);
+
+#[derive(Default)]
+struct ReadsByKeys {
+    reads: BTreeMap<Arc<[Name]>, Vec<SharedRead>>,
+    /// The number of entries that remained after the last pruning.
+    len_after_pruning: usize,
+}
+
+impl Reads {
+    /// Calls `f` with the shared state for these keys and settings, creating it if necessary.
+    pub(crate) fn with<T>(
+        &self,
+        keys: &Keys,
+        common: SharedReadSettings,
+        f: impl FnOnce(&mut SharedRead) -> T,
+    ) -> T {
+        let mut all = lock(&self.0);
+        if all.reads.len() >= PRUNE_THRESHOLD.max(2 * all.len_after_pruning) {
+            all.reads.retain(|_, of_keys| {
+                of_keys.retain(|reading| !reading.is_unused());
+                !of_keys.is_empty()
+            });
+            all.len_after_pruning = all.reads.len();
+        }
+        let of_keys = all.reads.entry(keys.shared()).or_default();
+        let index = of_keys.iter().position(|reading| reading.common == common);
+        let index = index.unwrap_or_else(|| {
+            of_keys.retain(|reading| !reading.is_unused());
+            of_keys.push(SharedRead { common, lease: None, attempt: None });
+            of_keys.len() - 1
+        });
+        f(&mut of_keys[index])
+    }
+}
+
+opaque_debug!(Reads);

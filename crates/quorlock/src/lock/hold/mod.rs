@@ -1,0 +1,352 @@
+//! Represents a held lease, and ends it by a release, a downgrade or a transfer to another process.
+//!
+//! `lifetime.rs` tracks the lease's deadline, and `extend.rs` moves that deadline by renewing the
+//! lease on a quorum. `renewer.rs` does so automatically in the background.
+
+mod audit;
+pub(crate) mod extend;
+mod lifetime;
+pub(crate) mod renewer;
+mod schedule;
+
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use self::audit::Baselines;
+use self::lifetime::Lifetime;
+use crate::error::{Error, LostReason, NodeError};
+use crate::lock::lease::Lease;
+use crate::lock::release::{Footprint, NodeRelease, ReleaseReport, Releasing, release};
+use crate::observe::Event;
+use crate::quorum::Nodes;
+use crate::quorum::fencing::{Fencing, FencingToken};
+use crate::quorum::lock_value::LockValue;
+use crate::quorum::message::{Access, Verb};
+use crate::quorum::spec::LockSpec;
+use crate::quorum::verdict::NodeSet;
+use crate::runtime::clock::saturating_add;
+use crate::runtime::{Entropy, lock};
+
+/// The result of a successful acquire round. The keys now exist on the nodes, so this must be
+/// turned into a [`HeldLease`] or released.
+#[derive(Debug)]
+pub(crate) struct Acquired {
+    pub(crate) lock_value: Arc<LockValue>,
+    /// The time of the verdict.
+    pub(crate) at: Instant,
+    /// The deadline of the lease.
+    pub(crate) until: Instant,
+    /// The nodes that may hold the keys.
+    pub(crate) touched: NodeSet,
+    /// The nodes that had granted the lock at the time of the verdict.
+    pub(crate) granted: NodeSet,
+    pub(crate) took: Duration,
+    pub(crate) votes: usize,
+    /// How many more nodes could have failed without preventing the acquisition.
+    pub(crate) margin: usize,
+    /// The fencing token, for a fenced lock.
+    pub(crate) fencing: Option<FencingToken>,
+    /// The number of round trips. A fenced lock takes a second one if the nodes' counters differed.
+    pub(crate) rounds: usize,
+}
+
+impl Acquired {
+    /// Creates the starting point for a lease that continues an earlier one until `until`, after a
+    /// transfer or a downgrade. `touched` is the set of nodes that may have its keys.
+    pub(crate) fn continued(
+        lock_value: &LockValue,
+        at: Instant,
+        until: Instant,
+        touched: NodeSet,
+    ) -> Self {
+        Self {
+            lock_value: Arc::new(lock_value.reissue()),
+            at,
+            until,
+            touched,
+            granted: NodeSet::EMPTY,
+            took: Duration::ZERO,
+            votes: 0,
+            margin: 0,
+            fencing: None,
+            rounds: 0,
+        }
+    }
+}
+
+/// A held lease, shared by its guards and the renewal task.
+#[derive(Debug)]
+pub(crate) struct HeldLease {
+    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) spec: LockSpec,
+    lock_value: Arc<LockValue>,
+    pub(crate) life: Arc<Lifetime>,
+    entropy: Arc<Entropy>,
+    held_since: Instant,
+    footprint: Mutex<Footprint>,
+    baselines: Arc<Baselines>,
+    /// The lease's position in the renewal schedule.
+    position: Mutex<Option<Position>>,
+    /// The number of consecutive renewals that began with nodes in need of repair.
+    failed_repairs: AtomicU32,
+    /// Whether the lock was requested `without_auto_renew`. The renewal task then restores missing
+    /// keys but does not move the deadline.
+    is_repair_only: AtomicBool,
+    /// The end of the `hold_at_least` time, on the monotonic clock. A release before then leaves
+    /// the keys to expire instead of deleting them.
+    free_at: Option<Instant>,
+    /// Whether the caller has waived `hold_at_least`, so that another client can get the lock
+    /// immediately.
+    is_free_at_once: AtomicBool,
+    /// The number of guards, which can exceed one because readers share a lease. The [`CLOSED`] bit
+    /// is set once any guard has left.
+    guards: AtomicUsize,
+}
+
+/// The bit in `HeldLease::guards` that stops late tasks from joining the lease.
+const CLOSED: usize = 1 << (usize::BITS - 1);
+
+/// Describes a task that wants to join a shared lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Joining {
+    /// The task awaited the attempt that acquired the lease. It can join while any guard remains.
+    Awaited,
+    /// The task arrived after the lease was acquired. It can join only until the first guard
+    /// leaves.
+    Late,
+}
+
+/// A key in the renewal schedule: the time at which the lease next needs attention, and a sequence
+/// number that breaks ties.
+type Position = (Instant, u64);
+
+impl HeldLease {
+    pub(crate) fn new(
+        nodes: &Arc<Nodes>,
+        spec: LockSpec,
+        won: Acquired,
+        max_hold: Option<Duration>,
+        entropy: &Arc<Entropy>,
+    ) -> Self {
+        let clock = &nodes.clock;
+        let events = &nodes.events;
+        let life = Lifetime::begin(won.until, max_hold, &spec, &won.lock_value, clock, events);
+        let baselines = Baselines::new(won.granted, won.until, spec.validity);
+        let fencing = won.fencing.map_or(Fencing::Off, Fencing::Has);
+        let free_at = (!spec.hold_at_least.is_zero())
+            .then(|| saturating_add(clock.monotonic(), spec.hold_at_least));
+        Self {
+            nodes: Arc::clone(nodes),
+            footprint: Mutex::new(Footprint { touched: won.touched, ttl: spec.key_ttl() }),
+            spec: LockSpec { fencing, ..spec },
+            lock_value: won.lock_value,
+            life: Arc::new(life),
+            entropy: Arc::clone(entropy),
+            held_since: won.at,
+            baselines: Arc::new(baselines),
+            position: Mutex::default(),
+            failed_repairs: AtomicU32::new(0),
+            is_repair_only: AtomicBool::new(false),
+            free_at,
+            is_free_at_once: AtomicBool::new(false),
+            guards: AtomicUsize::new(1),
+        }
+    }
+
+    /// Adds a guard to the count. Returns `false` if the lease can no longer be joined.
+    pub(crate) fn join(&self, joining: Joining) -> bool {
+        let more = |guards: usize| {
+            let is_open = guards & CLOSED == 0 || joining == Joining::Awaited;
+            (is_open && guards & !CLOSED > 0).then(|| guards + 1)
+        };
+        self.guards.fetch_update(Ordering::SeqCst, Ordering::SeqCst, more).is_ok()
+    }
+
+    /// Removes a guard from the count. Returns `true` if it was the last guard, in which case the
+    /// caller must release the lease.
+    pub(crate) fn leave(&self) -> bool {
+        let less = |guards: usize| Some((guards | CLOSED).saturating_sub(1).max(CLOSED));
+        let before = self.guards.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
+        before.is_ok_and(|before| before & !CLOSED == 1)
+    }
+
+    /// Returns whether no guard has left yet, so that [`Joining::Late`] would succeed.
+    pub(crate) fn accepts_late_tasks(&self) -> bool {
+        self.guards.load(Ordering::SeqCst) & CLOSED == 0
+    }
+
+    fn has_guards(&self) -> bool {
+        self.guards.load(Ordering::SeqCst) & !CLOSED > 0
+    }
+
+    /// Returns whether this lease has been released, lost, downgraded or transferred.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.lock_value.is_retired()
+    }
+
+    /// Returns the lock value as it is stored in the keys.
+    pub(crate) fn lock_value_text(&self) -> String {
+        self.lock_value.text()
+    }
+
+    /// Returns the holder's client label, or its ID if it has no label.
+    pub(crate) fn owner(&self) -> String {
+        self.lock_value.owner()
+    }
+
+    pub(crate) fn now(&self) -> Instant {
+        self.nodes.clock.now()
+    }
+
+    /// Returns the deadline on the standard library's clock, or `None` if the lease has ended.
+    pub(crate) fn valid_until(&self) -> Option<Instant> {
+        self.life.held_until().map(|until| self.nodes.clock.on_std_clock(until))
+    }
+
+    fn is_repair_only(&self) -> bool {
+        self.is_repair_only.load(Ordering::Relaxed)
+    }
+
+    /// Waives `hold_at_least`, so that a release deletes the keys immediately.
+    pub(crate) fn free_at_once(&self) {
+        self.is_free_at_once.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the remaining `hold_at_least` time, during which other clients cannot get the lock
+    /// even if it is released. This is zero for a lock without that option.
+    fn free_in(&self) -> Duration {
+        match self.free_at {
+            Some(free_at) if !self.is_free_at_once.load(Ordering::Relaxed) => {
+                free_at.saturating_duration_since(self.nodes.clock.monotonic())
+            }
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Records that the keys may last for `ttl`, so that a pending release is retried for at least
+    /// that long.
+    pub(crate) fn note_key_ttl(&self, ttl: Duration) {
+        let mut footprint = lock(&self.footprint);
+        footprint.ttl = footprint.ttl.max(ttl);
+    }
+
+    /// Ends the lease in this process and returns it as data that another process can resume. The
+    /// keys stay on the nodes, but this process never sets them again.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the lease was already lost.
+    pub(crate) fn transfer(&self) -> Result<Lease, LostReason> {
+        // Read the wall clock first. A pause between the two reads can then only make the recorded
+        // deadline earlier than the real one, which is safe.
+        let wall = self.nodes.clock.wall();
+        let now = self.now();
+        let until = self.life.held_until();
+        let free_in = Some(self.free_in()).filter(|left| !left.is_zero());
+        self.life.end(now)?;
+        let resources = self.life.resources().clone();
+        self.nodes.events.emit(|| Event::HandedOver { resources: resources.clone() });
+        let to_wall_clock = |instant: Instant| {
+            wall.checked_add(instant.saturating_duration_since(now)).unwrap_or(wall)
+        };
+        Ok(Lease {
+            resources,
+            lock_value: self.lock_value.reissue(),
+            ttl: self.spec.validity.ttl(),
+            longest_key_ttl: lock(&self.footprint).ttl,
+            until: until.map_or(wall, to_wall_clock),
+            fencing: self.spec.fencing.token(),
+            hold_until: self.life.hold_end().map(to_wall_clock),
+            free_in,
+            free_at: free_in.and_then(|left| wall.checked_add(left)),
+            is_kept: !self.is_repair_only(),
+        })
+    }
+
+    /// Ends the lease and queues the release for every node that may hold it. The first element of
+    /// the result is an error if the lease was already lost.
+    pub(crate) fn release(&self) -> (Result<(), LostReason>, Releasing<'_>) {
+        let now = self.now();
+        let valid_for = self.life.valid_for_at(now);
+        // This retires the lock value before the footprint is read. A concurrent repair is
+        // therefore either covered by the footprint or never sent.
+        let was = self.life.end(now);
+        let releasing = self.releasing(now);
+        self.nodes.retakes.note_release(&self.spec.keys, self.held_since, now);
+        self.nodes.events.emit(|| Event::Released {
+            resources: self.life.resources().clone(),
+            valid_for,
+            free_in: self.free_in(),
+        });
+        (was, releasing)
+    }
+
+    /// Like [`release`](Self::release), but for a caller that does not wait for the replies and may
+    /// block its thread next.
+    pub(crate) fn release_on_drop(&self) {
+        drop(self.release());
+        self.nodes.spawner.let_run();
+    }
+
+    /// Returns the report for a guard that leaves while other guards still share the lease.
+    pub(crate) fn shared(&self) -> ReleaseReport {
+        let nodes = &self.nodes;
+        ReleaseReport::new(&nodes.names, vec![NodeRelease::Shared; nodes.len()])
+    }
+
+    /// Queues the release requests for a lease that has already ended.
+    pub(crate) fn releasing(&self, now: Instant) -> Releasing<'_> {
+        let free_in = self.free_in();
+        let verb = if free_in.is_zero() {
+            Verb::Release
+        } else {
+            // `ttl_for` adds the clock drift, so that no node expires the keys too early.
+            Verb::Expire { within_ms: self.spec.validity.ttl_for(free_in) }
+        };
+        let footprint = *lock(&self.footprint);
+        release(&self.nodes, &self.spec, &self.lock_value, verb, footprint, now)
+    }
+
+    /// Ends this write lease and returns a read lease with the same lock value, deadline,
+    /// `max_hold` and `hold_at_least`.
+    ///
+    /// The read lease is a separate object because a renewal of the write lease may still be in
+    /// flight. Nodes that already have the reader's key reply "held by another" to that renewal,
+    /// which must not count as a loss of the read lease.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the lease was already lost.
+    pub(crate) fn downgrade(&self) -> Result<Self, LostReason> {
+        let now = self.now();
+        let until = self.life.held_until();
+        self.life.end(now)?;
+        let Footprint { touched, ttl } = *lock(&self.footprint);
+        let spec = LockSpec {
+            access: Access::Shared,
+            hold_at_least: self.free_in(),
+            fencing: Fencing::Off,
+            ..self.spec.clone()
+        };
+        let acquired = Acquired::continued(&self.lock_value, now, until.unwrap_or(now), touched);
+        let max_hold = self.life.hold_end().map(|end| end.saturating_duration_since(now));
+        let reading = Self::new(&self.nodes, spec, acquired, max_hold, &self.entropy);
+        let reading = Self { baselines: Arc::clone(&self.baselines), ..reading };
+        reading.note_key_ttl(ttl);
+        Ok(reading)
+    }
+}
+
+/// Builds the error for a round in which too few nodes took part.
+pub(crate) fn no_quorum(nodes: &Nodes, spec: &LockSpec, failures: Vec<NodeError>) -> Error {
+    Error::NoQuorum {
+        resources: spec.keys.resources().clone(),
+        needed: spec.fencing.needed(nodes.quorum()),
+        total: nodes.len(),
+        failures,
+    }
+}
+
+#[cfg(test)]
+mod tests;

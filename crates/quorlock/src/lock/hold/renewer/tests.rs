@@ -1,0 +1,464 @@
+//! Tests automatic renewal and its schedule against scripted nodes.
+
+use std::ops::Deref;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use crate::error::{LostReason, NodeErrorKind};
+use crate::lock::hold::Acquired;
+use crate::lock::scripted::{KEPT, Scripted, acquire, after, lock_value, nodes, spec};
+use crate::observe::{Event, EventSink, Observer};
+use crate::quorum::Nodes;
+use crate::quorum::message::{Reply, Verb};
+use crate::quorum::spec::{LockSpec, Validity};
+use crate::quorum::verdict::NodeSet;
+use crate::runtime::Entropy;
+use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
+
+use super::*;
+
+pub(crate) const MS: Duration = Duration::from_millis(1);
+/// The notice margin, `max(5 ms, ttl / 100)`, for the TTL of these tests. It is a literal so that
+/// the tests check the formula instead of repeating it.
+const NOTICE: Duration = Duration::from_millis(10);
+
+/// A registered lease and its renewer.
+struct Holding {
+    kept: Registration,
+    _renewer: Renewer,
+}
+
+impl Deref for Holding {
+    type Target = HeldLease;
+
+    fn deref(&self) -> &HeldLease {
+        &self.kept.held
+    }
+}
+
+pub(crate) fn renewer(nodes: &Nodes) -> Renewer {
+    Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&nodes.spawner))
+}
+
+fn kept(nodes: &Nodes, held: HeldLease, auto_extend: AutoExtend) -> Holding {
+    let renewer = renewer(nodes);
+    Holding {
+        kept: renewer.register(Arc::new(held), auto_extend, SystemClock.now()),
+        _renewer: renewer,
+    }
+}
+
+pub(crate) async fn held(
+    nodes: &Arc<Nodes>,
+    spec: LockSpec,
+    max_hold: Option<Duration>,
+) -> HeldLease {
+    let won = acquire(nodes, &spec, lock_value(), SystemClock.now()).await.unwrap();
+    HeldLease::new(nodes, spec, won, max_hold, &Arc::new(Entropy::seeded(1)))
+}
+
+async fn hold(nodes: &Arc<Nodes>, max_hold: Option<Duration>, auto_extend: AutoExtend) -> Holding {
+    kept(nodes, held(nodes, spec(), max_hold).await, auto_extend)
+}
+
+pub(crate) fn silence(nodes: &[Arc<Scripted>]) {
+    nodes.iter().for_each(|node| node.plan(Verb::Extend, [None]));
+}
+
+pub(crate) fn extends(node: &Scripted) -> usize {
+    node.asked().iter().filter(|verb| **verb == Verb::Extend).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_is_renewed_every_third_of_the_ttl() {
+    let (nodes, scripted) = nodes(5);
+    let held = hold(&nodes, None, AutoExtend::On).await;
+    tokio::time::sleep(spec().validity.ttl() * 20).await;
+    assert!(held.life.is_valid());
+    let count = extends(&scripted[0]);
+    assert!((60..=67).contains(&count), "{count} renewals in 20 TTLs");
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_loss_triggers_a_renewal_even_after_the_handle_is_dropped() {
+    let (nodes, scripted) = nodes(5);
+    let held = Arc::new(held(&nodes, spec(), None).await);
+    let renewer = renewer(&nodes);
+    let forgot = renewer.on_data_loss();
+    let _kept = renewer.register(held, AutoExtend::On, SystemClock.now());
+    drop(renewer);
+    forgot();
+    tokio::time::sleep(MS).await;
+    assert_eq!(extends(&scripted[0]), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g5_a_loss_is_reported_before_the_validity_ends_whatever_the_nodes_do() {
+    for moment in 0..100 {
+        let (nodes, scripted) = nodes(5);
+        let held = hold(&nodes, None, AutoExtend::On).await;
+        tokio::time::sleep(moment * 23 * MS).await;
+        silence(&scripted[..3]);
+        let lost = held.life.ended();
+        let until = async {
+            loop {
+                let until = held.life.held_until().unwrap();
+                SystemClock.sleep_until(until - NOTICE).await;
+                if held.life.held_until().is_none_or(|now| now == until) {
+                    return until;
+                }
+            }
+        };
+        let (reason, until) = tokio::join!(lost, until);
+        assert_eq!(reason, LostReason::Expired);
+        assert_eq!(SystemClock.now(), until - NOTICE, "moment {moment}");
+        assert!(!held.life.is_valid());
+    }
+}
+
+/// `ended` has its own timer, but notifying observers and retiring the lock value depend on the
+/// renewal task's timer when nobody awaits it.
+#[tokio::test(start_paused = true)]
+async fn g5_a_loss_is_reported_during_a_renewal_even_if_no_caller_waits_for_it() {
+    let (nodes, scripted) = nodes(3);
+    let long_timeout = LockSpec { time_limit: spec().validity.ttl(), ..spec() };
+    let held = kept(&nodes, held(&nodes, long_timeout, None).await, AutoExtend::On);
+    silence(&scripted);
+    let until = held.life.held_until().unwrap();
+    tokio::time::sleep(until - NOTICE - MS - SystemClock.now()).await;
+    assert_eq!((extends(&scripted[0]), held.life.held_until()), (1, Some(until)));
+    tokio::time::sleep(2 * MS).await;
+    assert_eq!(held.life.held_until(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_without_auto_renew_lasts_one_ttl() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::Off).await;
+    let until = held.life.held_until().unwrap();
+    assert_eq!(held.life.ended().await, LostReason::Expired);
+    assert_eq!(SystemClock.now(), until - NOTICE);
+    assert_eq!(extends(&scripted[0]), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_ends_at_its_maximum_hold_time() {
+    let (nodes, _scripted) = nodes(3);
+    let begun = SystemClock.now();
+    let held = hold(&nodes, Some(3_500 * MS), AutoExtend::On).await;
+    assert_eq!(held.life.ended().await, LostReason::MaxHold);
+    assert_eq!(SystemClock.now(), begun + 3_495 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_renewal_keeps_the_deadline_and_is_retried() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::On).await;
+    let until = held.life.held_until();
+    silence(&scripted[..2]);
+    tokio::time::sleep(600 * MS).await;
+    assert_eq!(held.life.held_until(), until);
+    assert!(held.life.is_valid());
+    assert!(extends(&scripted[0]) >= 2);
+    scripted[..2].iter().for_each(|node| node.plan(Verb::Extend, [after(0, KEPT)]));
+    tokio::time::sleep(300 * MS).await;
+    assert!(held.life.held_until() > until);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_renewal_is_retried_many_times_before_the_deadline() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::On).await;
+    let refused = || after(0, Reply::Failed(NodeErrorKind::Refused.into()));
+    scripted.iter().for_each(|node| node.plan(Verb::Extend, [refused()]));
+    assert_eq!(held.life.ended().await, LostReason::Expired);
+    // Retries are 25 to 33 ms apart, and run for the last two thirds of the one-second TTL.
+    let count = extends(&scripted[0]);
+    assert!((19..=28).contains(&count), "{count} renewals");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_renewal_covers_the_old_deadline_and_a_release_covers_the_longest_ttl() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::Off).await;
+    let until = held.life.held_until().unwrap();
+    let of = |ms| Validity::new(ms * MS, 0.01).unwrap();
+    held.extend(of(100)).await.unwrap();
+    let moved = held.life.held_until().unwrap() - until;
+    assert!(moved < 2 * MS, "{moved:?}");
+    // The request covers the remaining validity plus drift, so a repaired node would keep the keys
+    // as long as the others.
+    let asked = scripted[0].last().unwrap().ttl;
+    assert!(asked >= spec().validity.ttl() && asked < spec().validity.ttl() + 2 * MS, "{asked:?}");
+    held.extend(of(4_000)).await.unwrap();
+    assert_eq!(scripted[0].last().unwrap().ttl, 4_000 * MS);
+    drop(held.release());
+    assert_eq!(scripted[0].last().unwrap().verb, Verb::Release);
+    assert_eq!(scripted[0].last().unwrap().ttl, 4_000 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_sent_for_a_lease_whose_deadline_has_passed() {
+    let (nodes, scripted) = nodes(3);
+    let held = held(&nodes, spec(), None).await;
+    // The lease is not registered with a renewal task, so nothing has marked it as lost.
+    SystemClock.sleep_until(held.life.held_until().unwrap()).await;
+    let extended = held.extend(spec().validity).await;
+    assert!(matches!(extended, Err(Error::Lost { reason: LostReason::Expired, .. })));
+    assert_eq!(extends(&scripted[0]), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lease_ends_immediately_when_a_majority_has_lost_the_keys() {
+    let (nodes, scripted) = nodes(5);
+    let held = hold(&nodes, None, AutoExtend::On).await;
+    scripted[..3].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
+    let begun = SystemClock.now();
+    assert_eq!(held.life.ended().await, LostReason::MajorityGone);
+    assert!(SystemClock.now() - begun <= spec().validity.third());
+    assert!(scripted.iter().all(|node| !node.asked().contains(&Verb::Repair)));
+    let lost = held.extend(spec().validity).await;
+    assert!(matches!(lost, Err(Error::Lost { reason: LostReason::MajorityGone, .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g6_a_reply_after_the_deadline_does_not_revive_the_lease() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::Off).await;
+    scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(40, KEPT)]));
+    let until = held.life.held_until().unwrap();
+    SystemClock.sleep_until(until - 20 * MS).await;
+    let extended = held.extend(spec().validity).await;
+    assert!(matches!(extended, Err(Error::Lost { .. })), "{extended:?}");
+    tokio::time::sleep(100 * MS).await;
+    assert!(!held.life.is_valid());
+    assert_eq!(held.life.held_until(), None);
+}
+
+/// Returns how many renewals it takes to move the deadline when every node first reports too little
+/// remaining time. `granted` is the set of nodes that had granted the lock by the verdict.
+async fn extends_after(granted: NodeSet) -> usize {
+    let (nodes, scripted) = nodes(3);
+    let found = 100 * MS;
+    scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Kept { found })]));
+    let won = acquire(&nodes, &spec(), lock_value(), SystemClock.now()).await.unwrap();
+    let won = Acquired { granted, lock_value: lock_value(), ..won };
+    let held = HeldLease::new(&nodes, spec(), won, None, &Arc::new(Entropy::seeded(1)));
+    tokio::time::sleep(300 * MS).await;
+    let until = held.life.held_until();
+    while held.extend(spec().validity).await.is_err() {
+        assert_eq!(held.life.held_until(), until, "the old deadline is still valid");
+        scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(0, KEPT)]));
+    }
+    assert!(held.life.held_until() > until);
+    extends(&scripted[0])
+}
+
+#[tokio::test(start_paused = true)]
+async fn timely_grants_are_the_baselines_for_the_first_renewal() {
+    assert_eq!(extends_after(NodeSet::first(3)).await, 2);
+    assert_eq!(extends_after(NodeSet::first(2)).await, 2);
+    assert_eq!(extends_after(NodeSet::first(1)).await, 1);
+    // A resumed lease has no granting nodes.
+    assert_eq!(extends_after(NodeSet::EMPTY).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_acquire_names_the_nodes_that_had_granted_by_its_verdict() {
+    let (nodes, scripted) = nodes(5);
+    scripted[1].plan(Verb::Acquire, [after(0, Reply::Denied)]);
+    scripted[4].plan(Verb::Acquire, [after(30, Reply::Granted)]);
+    let won = acquire(&nodes, &spec(), lock_value(), SystemClock.now()).await.unwrap();
+    assert_eq!(won.granted, NodeSet::first(4).without(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_refused_by_a_majority_keeps_the_old_deadline() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::Off).await;
+    let refused = || after(0, Reply::Failed(NodeErrorKind::Refused.into()));
+    scripted[..2].iter().for_each(|node| node.plan(Verb::Extend, [refused()]));
+    let until = held.life.held_until();
+    let extended = held.extend(spec().validity).await;
+    assert!(matches!(extended, Err(Error::NoQuorum { .. })));
+    assert_eq!(held.life.held_until(), until);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_renewal_is_sent_after_the_release() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::On).await;
+    let ended = held.life.ended();
+    let (was, releasing) = held.release();
+    assert!(was.is_ok());
+    assert!(releasing.report().await.is_confirmed());
+    assert_eq!(ended.now_or_never(), Some(LostReason::Released));
+    held.kept.unregister();
+    assert_eq!(Arc::strong_count(&held.kept.held), 1, "the schedule should have dropped the lease");
+    tokio::time::sleep(5_000 * MS).await;
+    assert!(scripted.iter().all(|node| node.asked().last() == Some(&Verb::Release)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_task_renews_many_leases_and_exits_after_the_last() {
+    let (nodes, scripted) = nodes(3);
+    let spawner = Arc::new(Counting::default());
+    let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&spawner) as Arc<dyn Spawner>);
+    let mut all = Vec::new();
+    for _ in 0..200 {
+        let held = Arc::new(held(&nodes, spec(), None).await);
+        all.push(renewer.register(held, AutoExtend::On, SystemClock.now()));
+    }
+    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    assert!(all.iter().all(|kept| kept.held.life.is_valid()));
+    let each = extends(&scripted[0]) as f64 / 200.0;
+    assert!((9.0..=10.5).contains(&each), "{each} renewals per lease in 3 TTLs");
+    drop(renewer);
+    // Two tasks have started: the renewal task, and the empty task from `Spawner::let_run`.
+    assert_eq!(spawner.counts(), [2, 1]);
+    all.drain(1..).for_each(|kept| assert!(kept.leave()));
+    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    assert!(all[0].held.life.is_valid(), "renewals should continue after the renewer is dropped");
+    all.drain(..).for_each(|kept| assert!(kept.leave()));
+    tokio::time::sleep(MS).await;
+    assert_eq!(spawner.counts(), [2, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_lease_that_is_due_first_is_renewed_in_time() {
+    let (nodes, _scripted) = nodes(3);
+    let renewer = renewer(&nodes);
+    let long = LockSpec { validity: Validity::new(3_600_000 * MS, 0.01).unwrap(), ..spec() };
+    for spec in [long, spec()] {
+        let held = Arc::new(held(&nodes, spec, None).await);
+        let kept = renewer.register(held, AutoExtend::On, SystemClock.now());
+        tokio::time::sleep(2_000 * MS).await;
+        assert!(kept.held.life.is_valid());
+        // Leak the registration so that the lease stays in the schedule.
+        std::mem::forget(kept);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn consecutive_leases_rarely_wake_the_renewal_task() {
+    let (nodes, _scripted) = nodes(3);
+    let spawner = Arc::new(Counting::default());
+    let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&spawner) as Arc<dyn Spawner>);
+    for _ in 0..100 {
+        let held = Arc::new(held(&nodes, spec(), None).await);
+        drop(renewer.register(held, AutoExtend::On, SystemClock.now()));
+        tokio::task::yield_now().await;
+    }
+    // Each wakeup of the renewal task spawns an empty task. That happens for the first lease and
+    // for each lease that is due before all earlier ones, about five in a hundred.
+    assert!(spawner.counts()[0] < 20, "{:?}", spawner.counts());
+    let last = Arc::new(held(&nodes, spec(), None).await);
+    let kept = renewer.register(last, AutoExtend::On, SystemClock.now());
+    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    assert!(kept.held.life.is_valid(), "a later lease should still be renewed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn leases_that_are_nearly_due_join_the_batch() {
+    let (nodes, _) = nodes(3);
+    let schedule = Schedule::new(None);
+    let mut all = Vec::new();
+    for _ in 0..200 {
+        let held = Arc::new(held(&nodes, spec(), None).await);
+        // The renewal interval is 333 ms, so the batch window (1/32 of it) is about 10 ms.
+        schedule.add(&held, Some(held.now() + (100 + all.len() as u32) * MS));
+        all.push(held);
+    }
+    let begun = SystemClock.now();
+    assert_eq!(schedule.due(begun + 99 * MS).len(), 0);
+    assert_eq!(schedule.due(begun + 100 * MS).len(), 11);
+    assert_eq!(schedule.due(begun + 100 * MS).len(), 0, "a lease should be returned only once");
+    assert_eq!(schedule.due(begun + 210 * MS).len(), 110, "all due leases should be returned");
+    assert_eq!(schedule.due(begun + 300 * MS).len(), 79);
+}
+
+/// A spawner that counts how many tasks have started and finished.
+#[derive(Debug, Default)]
+struct Counting {
+    spawner: TokioSpawner,
+    begun: AtomicUsize,
+    ended: Arc<AtomicUsize>,
+}
+
+impl Counting {
+    fn counts(&self) -> [usize; 2] {
+        [&self.begun, &*self.ended].map(|count| count.load(Ordering::SeqCst))
+    }
+}
+
+impl Spawner for Counting {
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.begun.fetch_add(1, Ordering::SeqCst);
+        let ended = Arc::clone(&self.ended);
+        self.spawner.spawn(Box::pin(task.map(move |()| {
+            ended.fetch_add(1, Ordering::SeqCst);
+        })));
+    }
+}
+
+/// An observer that panics on every renewal, failed renewal and loss.
+#[derive(Debug)]
+struct Panics;
+
+impl Observer for Panics {
+    fn observe(&self, event: &Event) {
+        use Event::{ExtendFailed, Extended, Lost};
+        let is_about_renewal = matches!(event, Extended { .. } | ExtendFailed { .. } | Lost { .. });
+        assert!(!is_about_renewal, "deliberate panic");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panicking_observer_does_not_stop_any_renewals() {
+    let (calm, _) = nodes(3);
+    let (nodes, scripted) = nodes(3);
+    let events = EventSink::new(Arc::new(Panics));
+    let nodes = Arc::new(Nodes { events, ..Arc::into_inner(nodes).unwrap() });
+    let renewer = renewer(&nodes);
+    let register = async |nodes, spec| {
+        let held = Arc::new(held(nodes, spec, None).await);
+        renewer.register(held, AutoExtend::On, SystemClock.now())
+    };
+    let panics = register(&nodes, spec()).await;
+    let other = register(&calm, spec()).await;
+    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    assert!(panics.held.life.is_valid(), "renewals should continue after the observer panics");
+    silence(&scripted);
+    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    assert!(!panics.held.life.is_valid() && panics.held.life.held_until().is_none());
+    assert!(other.held.life.is_valid());
+}
+
+#[test]
+fn each_runtime_renews_the_leases_that_were_acquired_on_it() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let spawner = Arc::new(TokioSpawner::default());
+    let renewer = Renewer::new(Arc::new(SystemClock), spawner);
+    let register = async || {
+        let (nodes, _scripted) = nodes(3);
+        let held = Arc::new(held(&nodes, spec(), None).await);
+        renewer.register(held, AutoExtend::On, SystemClock.now())
+    };
+    let (passing, home) = (runtime(), runtime());
+    let gone = passing.block_on(register());
+    let stays = home.block_on(register());
+    assert_eq!(lock(&renewer.schedules).len(), 2);
+    drop(passing);
+    assert_eq!(Arc::strong_count(&gone.held), 1, "the stopped task should have dropped the lease");
+    assert_eq!(Arc::strong_count(&stays.held), 2);
+    drop(gone);
+    let last = runtime().block_on(register());
+    assert_eq!(
+        lock(&renewer.schedules).len(),
+        2,
+        "the schedule of a dropped runtime should be discarded"
+    );
+    drop((last, stays));
+}

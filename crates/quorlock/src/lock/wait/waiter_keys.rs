@@ -1,0 +1,166 @@
+//! Tracks what waiting calls have stored on the nodes, so that it is always removed.
+//!
+//! A waiting call can store three things: an entry in a wait queue, a writer-intent key and a claim
+//! to priority. Each call removes its own when it finishes. `close` removes those of all calls,
+//! because the process may exit before the calls are polled again.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use uuid::Uuid;
+
+use crate::lock::wait::local_queue::LocalQueues;
+use crate::lock::wait::timing::{AverageRoundTrip, ENTRY_TTL, SlowNodes, slot};
+use crate::quorum::lock_value::LockValue;
+use crate::quorum::message::{Access, NodeRequest, Verb};
+use crate::quorum::node::WakePolicy;
+use crate::quorum::notice::QueueId;
+use crate::quorum::spec::LockSpec;
+use crate::quorum::verdict::NodeSet;
+use crate::quorum::{Broadcast, Nodes};
+use crate::resources::Keys;
+use crate::runtime::clock::saturating_add;
+use crate::runtime::{Entropy, lock, opaque_debug};
+
+/// A waiting call, together with the parts of its handle that it needs.
+pub(crate) struct Caller<'a> {
+    pub(crate) spec: &'a LockSpec,
+    /// The locks that would each satisfy the call.
+    pub(crate) locks: &'a [Keys],
+    pub(crate) queue: QueueId,
+    /// When the call began, which determines its position in the queue.
+    pub(crate) started: Instant,
+    pub(crate) client: Uuid,
+    pub(crate) nodes: &'a Arc<Nodes>,
+    pub(crate) entropy: &'a Entropy,
+    pub(crate) queues: &'a Arc<LocalQueues>,
+    pub(crate) waiter_keys: &'a WaiterKeys,
+    pub(crate) slow_nodes: &'a SlowNodes,
+    pub(crate) round_trip: &'a AverageRoundTrip,
+}
+
+impl Caller<'_> {
+    pub(crate) fn now(&self) -> Instant {
+        self.nodes.clock.now()
+    }
+
+    pub(crate) fn waited(&self) -> Duration {
+        self.now().saturating_duration_since(self.started)
+    }
+
+    pub(crate) fn is_reader(&self) -> bool {
+        self.spec.access == Access::Shared
+    }
+
+    /// See [`slot`].
+    pub(crate) fn slot(&self) -> Duration {
+        slot(self.round_trip.average())
+    }
+
+    /// Returns the time that is `span` from now.
+    pub(crate) fn after(&self, span: Duration) -> Instant {
+        saturating_add(self.now(), span)
+    }
+
+    /// Sleeps until `end`, or forever if there is none. If `end` has been reached, this does not use
+    /// the timer, which would round it up.
+    pub(crate) async fn sleep_until(&self, end: Option<Instant>) {
+        match end {
+            Some(end) if end <= self.now() => {}
+            Some(end) => self.nodes.clock.sleep_until(end).await,
+            None => pending().await,
+        }
+    }
+
+    /// Creates a value that identifies this call on the nodes.
+    pub(crate) fn new_value(&self) -> LockValue {
+        LockValue::new(self.client, self.entropy.bytes())
+    }
+
+    /// Builds a request about a key of this call, which lasts for [`ENTRY_TTL`].
+    pub(crate) fn request(&self, verb: Verb, keys: &Keys, value: &Arc<LockValue>) -> NodeRequest {
+        let request = self.spec.request(verb, value, self.now());
+        NodeRequest { keys: keys.clone(), access: Access::Exclusive, ttl: ENTRY_TTL, ..request }
+    }
+}
+
+/// Converts the time for which a call has waited into the unit that the nodes use.
+pub(crate) fn micros(waited: Duration) -> u64 {
+    u64::try_from(waited.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// A guard for a key of a waiting call. Dropping it removes the key in the background.
+pub(crate) struct WaiterKey<'a> {
+    caller: &'a Caller<'a>,
+    keys: Keys,
+    /// The value that identifies the key's owner on the nodes.
+    value: Arc<LockValue>,
+}
+
+impl<'a> WaiterKey<'a> {
+    /// Creates the guard without sending anything. `remove` is the verb that removes the key.
+    pub(crate) fn new(caller: &'a Caller<'a>, keys: Keys, value: LockValue, remove: Verb) -> Self {
+        let value = Arc::new(value);
+        let removal =
+            Removal { on: NodeSet::EMPTY, request: caller.request(remove, &keys, &value) };
+        lock(&caller.waiter_keys.0).insert(value.text(), removal);
+        Self { caller, keys, value }
+    }
+
+    /// Sends a request that may store the key on the nodes `on`.
+    pub(crate) fn send(&self, verb: Verb, on: NodeSet) -> Broadcast {
+        self.with_removal(|removal| removal.on = removal.on.union(on));
+        let request = self.caller.request(verb, &self.keys, &self.value);
+        self.caller.nodes.ask(on, request, WakePolicy::Each)
+    }
+
+    /// Replaces the verb that removes the key.
+    pub(crate) fn remove_with(&self, verb: Verb) {
+        self.with_removal(|removal| removal.request.verb = verb);
+    }
+
+    fn with_removal(&self, change: impl FnOnce(&mut Removal)) {
+        if let Some(removal) = lock(&self.caller.waiter_keys.0).get_mut(&self.value.text()) {
+            change(removal);
+        }
+    }
+}
+
+impl Drop for WaiterKey<'_> {
+    fn drop(&mut self) {
+        let removal = lock(&self.caller.waiter_keys.0).remove(&self.value.text());
+        if let Some(removal) = removal {
+            removal.send(self.caller.nodes);
+        }
+    }
+}
+
+/// The removals that a handle has yet to send, indexed by their lock values.
+#[derive(Default)]
+pub(crate) struct WaiterKeys(Mutex<BTreeMap<String, Removal>>);
+
+opaque_debug!(WaiterKeys);
+
+impl WaiterKeys {
+    pub(crate) fn release_all(&self, nodes: &Arc<Nodes>) {
+        let all = std::mem::take(&mut *lock(&self.0));
+        all.into_values().for_each(|removal| removal.send(nodes));
+    }
+}
+
+struct Removal {
+    on: NodeSet,
+    request: NodeRequest,
+}
+
+impl Removal {
+    /// Queues the request. An unreachable node receives it when it reconnects.
+    fn send(mut self, nodes: &Arc<Nodes>) {
+        // Retire the value first, so that no request that stores the key can follow the removal.
+        self.request.lock_value.retire();
+        self.request.asked = nodes.clock.now();
+        drop(nodes.ask(self.on, self.request, WakePolicy::Each));
+    }
+}

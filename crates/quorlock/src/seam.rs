@@ -1,0 +1,60 @@
+//! Internals for the project's own crates, which the compatibility policy does not cover.
+//!
+//! [`cli`] is what the CLI needs. Everything else is for tests, which replace the clock, the
+//! connections and the nodes.
+
+pub use crate::job::request::run_job_with_policy;
+pub use crate::lock::guard::kinds::guard_of;
+pub use crate::lock::guard::lock_value_of;
+pub use crate::quorum::message::{Access, Fence, Reply, Verb};
+pub use crate::quorum::queue::{Claimant, Order, QueueState, Rank, Report, Waiting};
+pub use crate::quorum::settings::DEFAULT_MAX_TTL;
+pub use crate::redis_node::protocol::scripts as text;
+pub use crate::redis_node::{Abort, Connector, Server, Wire, connections};
+pub use crate::resources::{MEMBERSHIP_KEY_PREFIX, Name};
+pub use crate::runtime::clock::{Clock, Spawner};
+
+/// Entry points for fuzzing the parsers of replies, URLs and names.
+pub mod fuzz {
+    pub use crate::redis_node::fuzz::{
+        Read, Way, first_answer, keys, nodes, replies, replies_to_readers, witness_answers,
+    };
+}
+
+/// What the CLI shares with the library.
+pub mod cli {
+    pub use crate::error::invalid_input::{
+        EXAMPLE_PREFIX, MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX,
+    };
+    pub use crate::error::{Cause, Failure, failure_of, join_failures};
+    pub use crate::quorum::settings::DEFAULT_TTL;
+    pub use crate::redis_node::{
+        BuilderMethod, GroupSurvey, MIN_WITNESSES, WitnessSurvey, WitnessView, suggested_method,
+    };
+
+    /// The rule that makes a job succeed once.
+    pub mod job {
+        pub use crate::job::claim::{Claim, LOOKUP_INTERVAL, Policy, Stage, Steps, claim};
+    }
+
+    /// The history of jobs, which the CLI reads and writes.
+    pub mod history {
+        pub use crate::job::completion::RECORD_TTL;
+        pub use crate::job::history::entry::{Attempt, Ending, MAX_PLAN_BYTES, Plan};
+        pub use crate::job::history::merge::{Attempts, RESERVED_ATTEMPTS};
+        pub use crate::job::history::{
+            History, MAX_ATTEMPTS, MAX_JOBS, MAX_UNSCHEDULED_JOBS, Recording, Replies,
+        };
+        pub use crate::resources::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
+    }
+
+    /// The rules for schedules, which the CLI shares with the library.
+    #[cfg(feature = "schedule")]
+    pub mod schedule {
+        pub use crate::job::schedule::clock_check::check_clock;
+        pub use crate::job::schedule::record::Completion;
+        pub use crate::job::schedule::runs::{DATE_RECORD_DAYS, MAX_EARLY, Run, Schedule, Start};
+        pub use crate::job::schedule::syntax::Expression;
+        pub use crate::job::schedule::syntax::{named_zone, restore_zone};
+    }
+}
