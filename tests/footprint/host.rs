@@ -15,7 +15,7 @@ use crate::plan::{MAX_TTL, Plan};
 /// The first argument that makes this program act as the measured process.
 pub(crate) const MEASURE: &str = "measure";
 
-const ALL: [&str; 5] = ["held", "waiters", "frozen", "slope", "crowd"];
+const ALL: [&str; 6] = ["held", "waiters", "frozen", "slope", "jobs", "crowd"];
 
 /// Runs each scenario in a separate process, on fresh nodes.
 pub(crate) async fn run(plan: &Plan) -> Outcome {

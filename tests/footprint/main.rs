@@ -11,6 +11,7 @@
 //! | `waiters` | Many tasks that wait for one lock. |
 //! | `frozen` | Full load while one node is frozen, and after it has resumed. |
 //! | `slope` | The memory that remains allocated after each of many batches of locks. |
+//! | `jobs` | Many scheduled jobs that are due together on three replicas. |
 //! | `crowd` | The commands and CPU time per lock handover among many waiting processes. |
 
 mod console;
@@ -19,6 +20,7 @@ mod fit;
 mod frozen;
 mod held;
 mod host;
+mod jobs;
 mod load;
 mod memory;
 mod plan;
@@ -57,9 +59,10 @@ Scenarios, with their options and defaults:
   waiters   tasks waiting for one lock        --waiters 1000  --hold 45
   frozen    load while one node is frozen     --cycles 5000  --frozen 60
   slope     memory growth over many locks     --slope 300  --batches 40
+  jobs      scheduled jobs due together       --jobs 10000  --work 1
   crowd     processes waiting for one lock    --processes 500
 
---ttl, --hold, --frozen and --slope are in seconds. By default all scenarios run, which takes about
+--ttl, --hold, --frozen, --slope and --work are in seconds. By default all scenarios run, which takes about
 nine minutes. The program starts five nodes, or as many as --nodes says, of the kind that
 QUORLOCK_BACKEND selects.
 
@@ -97,6 +100,7 @@ async fn scenario(plan: &Plan, console: &mut Console) -> Outcome {
         Some("held") => held::run(plan).await,
         Some("waiters") => waiters::run(plan).await,
         Some("frozen") => frozen::run(plan, console).await,
+        Some("jobs") => jobs::run(plan).await,
         Some("slope") => slope::run(plan).await,
         other => Err(format!("unknown scenario {other:?}").into()),
     }

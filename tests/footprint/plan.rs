@@ -40,6 +40,10 @@ pub(crate) struct Plan {
     pub(crate) slope: u64,
     /// The maximum number of processes that wait for one lock.
     pub(crate) processes: u64,
+    /// The number of scheduled jobs.
+    pub(crate) jobs: u64,
+    /// The number of seconds for which each job works.
+    pub(crate) work: u64,
     /// The number of nodes to start.
     pub(crate) nodes_to_start: u64,
     urls: Vec<String>,
@@ -63,6 +67,8 @@ impl Plan {
             batches: 40,
             slope: 300,
             processes: 500,
+            jobs: 10_000,
+            work: 1,
             nodes_to_start: 5,
             urls: Vec::new(),
         };
@@ -91,6 +97,8 @@ impl Plan {
             "batches" => &mut self.batches,
             "slope" => &mut self.slope,
             "processes" => &mut self.processes,
+            "jobs" => &mut self.jobs,
+            "work" => &mut self.work,
             "nodes" => &mut self.nodes_to_start,
             _ => return None,
         })

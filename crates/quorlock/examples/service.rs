@@ -10,11 +10,11 @@
 //!     cargo run -p quorlock --features schedule --example service
 //! ```
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::extract::{Path, State};
 use axum::{Router, http::StatusCode, routing::post};
-use quorlock::{Error, JobOutcome, Redlock, ScheduledJob};
+use quorlock::{Error, JobRun, Redlock};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -38,9 +38,9 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
         stop.cancel();
         received
     };
+    let reports = job.run_until(stop.cancelled(), report, |error| eprintln!("{error}"));
     // This returns when the last request has been answered and any run has finished.
-    let (received, served, ()) =
-        tokio::join!(signal, server.into_future(), run_reports(job, &stop));
+    let (received, served, ()) = tokio::join!(signal, server.into_future(), reports);
     tasks.close();
     tasks.wait().await;
     redlock.close(Duration::from_secs(5)).await.ok();
@@ -67,26 +67,8 @@ async fn ship(order: u64) {
     println!("shipping order {order}, unless it has been shipped");
 }
 
-async fn run_reports(mut job: ScheduledJob, stop: &CancellationToken) {
-    // Only the wait for the next attempt is canceled, never the work.
-    while let Some(next) = stop.run_until_cancelled(job.next()).await {
-        match next {
-            Ok(attempt) => {
-                let work = report(attempt.scheduled_at());
-                match attempt.run(work).await {
-                    Ok(JobOutcome::Failed(error)) => eprintln!("the report failed: {error}"),
-                    Ok(_) => {}
-                    Err(error) => eprintln!("the report did not finish: {error}"),
-                }
-            }
-            Err(Error::Closed) => break,
-            Err(error) => eprintln!("{error}"),
-        }
-    }
-}
-
-async fn report(scheduled_at: SystemTime) -> std::io::Result<()> {
-    println!("reporting on the five minutes before {scheduled_at:?}");
+async fn report(run: JobRun) -> std::io::Result<()> {
+    println!("reporting on the five minutes before {:?}", run.scheduled_at());
     tokio::time::sleep(Duration::from_secs(1)).await; // This stands for the real work.
     println!("the report is finished");
     Ok(())

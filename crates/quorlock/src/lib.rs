@@ -255,7 +255,7 @@ pub use crate::holders::{Holder, Holders};
 pub use crate::in_memory::InMemory;
 pub use crate::job::completion::Success;
 #[cfg(feature = "schedule")]
-pub use crate::job::schedule::scheduled_job::{JobAttempt, ScheduledJob};
+pub use crate::job::schedule::scheduled_job::{JobAttempt, JobRun, ScheduledJob};
 pub use crate::lock::guard::kinds::{Fenced, ReadGuard};
 pub use crate::lock::guard::{Guard, Lost};
 pub use crate::lock::lease::Lease;

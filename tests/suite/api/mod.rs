@@ -11,4 +11,5 @@ mod observers;
 mod run;
 mod run_job;
 mod run_once;
+mod scheduled_jobs;
 mod secrets;

@@ -233,6 +233,12 @@ pub enum InvalidInput {
         /// A description of the problem and of what was expected.
         reason: String,
     },
+    /// A number is outside the range of [fencing tokens](crate::FencingToken).
+    #[error("invalid fencing token {number}: expected a number from 1 to 2^53 - 1")]
+    FencingToken {
+        /// The number that was to be converted.
+        number: u64,
+    },
 }
 
 /// Returns a prefix that resembles `prefix` and has a hash tag.

@@ -20,11 +20,16 @@ pub enum MissCause {
     /// This error kept the replica from starting the work, for example because too few nodes were
     /// available.
     Error(Box<Error>),
-    /// The replica's own attempt failed.
+    /// The replica's own attempt failed, or several replicas in a row died during theirs.
     Failed,
     /// The replica was not waiting for the run, because it was still working on an earlier one, was
     /// paused, or had its clock set forward.
     NotWaiting,
+    /// The run was attempted before this replica started, and is too old for it to
+    /// [resume](crate::ScheduledJob::catch_up), or is not part of its schedule.
+    Abandoned,
+    /// The replicas have used up the run's [`max_attempts`](crate::ScheduledJob::max_attempts).
+    MaxAttempts,
 }
 
 impl fmt::Display for MissCause {
@@ -33,6 +38,10 @@ impl fmt::Display for MissCause {
             Self::Held(holder) => write!(f, "the lock was held by {holder}"),
             Self::Error(error) => write!(f, "{error}"),
             Self::Failed => f.write_str("the work failed"),
+            Self::Abandoned => {
+                f.write_str("the job was left unfinished before this replica started")
+            }
+            Self::MaxAttempts => f.write_str("the work did not succeed within `max_attempts`"),
             Self::NotWaiting => {
                 f.write_str("this replica was still working on an earlier run, or was paused")
             }
@@ -51,4 +60,17 @@ pub(super) fn describe_runs(count: usize, first: &SystemTime, last: &SystemTime)
 /// Formats a time in UTC, to the second.
 pub(super) fn describe_time(time: &SystemTime) -> String {
     Timestamp::try_from(*time).map_or_else(|_| format!("{time:?}"), |time| format!("{time:.0}"))
+}
+
+/// Escapes the control characters in `message`, so that it cannot forge a line of a log.
+pub(super) fn on_one_line(message: &str) -> String {
+    let mut line = String::new();
+    for char in message.chars() {
+        if char.is_control() {
+            line.extend(char.escape_debug());
+        } else {
+            line.push(char);
+        }
+    }
+    line
 }

@@ -219,24 +219,24 @@ pub enum Error {
         failures: Vec<NodeError>,
     },
 
-    /// A daily [scheduled job](crate::LockRequest::schedule) has already succeeded on this date, but
-    /// for another time of day.
+    /// A [scheduled job](crate::LockRequest::schedule) has already succeeded with another schedule,
+    /// either on this run's date or for a time that is no earlier than this run.
     ///
-    /// The work was not started. Either the job's time was changed, or two jobs share a lock name.
+    /// The run is skipped. Either the job's schedule was changed, or two jobs share a lock name.
     #[cfg(feature = "schedule")]
     #[error("{resources} has already succeeded for `{label}`, but {reason}")]
     #[non_exhaustive]
     OtherTime {
         /// The lock name of the job.
         resources: Resources,
-        /// The run ID, which is the date.
+        /// The run ID for which the job has succeeded.
         label: String,
-        /// A description of the two times, and of how to run the job at both.
+        /// A description of the conflict, and of what to do about it.
         reason: String,
     },
 
     /// Runs of a [scheduled job](crate::LockRequest::schedule) have not succeeded on any replica, and
-    /// will not be attempted again because a later run is due.
+    /// this replica will not attempt them again, usually because a later run is due.
     ///
     /// Each replica that stood by for a run reports it once. While another client holds the lock and
     /// may still complete the run, the report is delayed by up to an hour, or by
@@ -343,6 +343,26 @@ pub enum Error {
         /// The error from the operating system.
         source: Arc<dyn StdError + Send + Sync>,
     },
+
+    /// The work that was passed to [`run_until`](crate::ScheduledJob::run_until) returned an error or
+    /// panicked. The run is retried.
+    #[cfg(feature = "schedule")]
+    #[error(
+        "{resources} {} for `{run_id}`: {}",
+        if *is_panic { "panicked" } else { "failed" },
+        missed::on_one_line(message)
+    )]
+    #[non_exhaustive]
+    JobFailed {
+        /// The lock name of the job.
+        resources: Resources,
+        /// The run that was attempted.
+        run_id: String,
+        /// The message of the error or the panic.
+        message: String,
+        /// Whether the work panicked.
+        is_panic: bool,
+    },
 }
 
 impl fmt::Debug for Error {
@@ -383,7 +403,10 @@ impl Error {
             | Self::NoRandomness { .. }
             | Self::NoThread { .. } => false,
             #[cfg(feature = "schedule")]
-            Self::OtherTime { .. } | Self::Missed { .. } | Self::WrongClock { .. } => false,
+            Self::OtherTime { .. }
+            | Self::Missed { .. }
+            | Self::WrongClock { .. }
+            | Self::JobFailed { .. } => false,
         }
     }
 }

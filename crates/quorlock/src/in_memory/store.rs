@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::future::ready;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::StreamExt;
-use futures::future::{BoxFuture, ready};
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use uuid::Uuid;
@@ -16,6 +17,9 @@ use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::holders::{Holder, Listing};
 use crate::in_memory::clock::MemoryClock;
 use crate::quorum::fencing::retention;
+use crate::quorum::history_store::{
+    HistoryStore, JobKeys, PendingReply, ReadEntries, StoredEntry, WriteEntry,
+};
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, writer_intent_key};
 use crate::quorum::node::{Found, HolderId, KeyWatch, Node, OnDataLoss, ReplyTo};
 use crate::quorum::node_status::NodeStatus;
@@ -489,6 +493,13 @@ impl Node for MemoryNode {
         to.send(reply);
     }
 
+    fn history(&self) -> Result<Arc<dyn HistoryStore>, Failure> {
+        if !self.status().may_grant() {
+            return Err(NodeErrorKind::Down.into());
+        }
+        Ok(Arc::new(NoHistory))
+    }
+
     fn is_settled(&self) -> bool {
         true
     }
@@ -554,5 +565,26 @@ impl Node for MemoryNode {
 impl fmt::Debug for MemoryNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.store.fmt(f)
+    }
+}
+
+/// A history that discards every attempt, because only the CLI could read it.
+struct NoHistory;
+
+impl HistoryStore for NoHistory {
+    fn write(self: Arc<Self>, _: &WriteEntry<'_>) -> PendingReply<()> {
+        Box::pin(ready(Ok(())))
+    }
+
+    fn read(self: Arc<Self>, _: &ReadEntries<'_>) -> PendingReply<Vec<StoredEntry>> {
+        Box::pin(ready(Ok(Vec::new())))
+    }
+
+    fn names(self: Arc<Self>, _: &str, _: usize) -> PendingReply<Vec<String>> {
+        Box::pin(ready(Ok(Vec::new())))
+    }
+
+    fn forget(self: Arc<Self>, _: &JobKeys<'_>) -> PendingReply<bool> {
+        Box::pin(ready(Ok(false)))
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct RunRequest {
     pub(crate) client: Arc<Client>,
     options: RequestOptions,
     kind: JobKind,
-    spec: LockSpec,
+    pub(super) spec: LockSpec,
     label: String,
     key: Keys,
     /// Present if the request asked for its attempts to be recorded.

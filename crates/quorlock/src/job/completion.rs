@@ -56,6 +56,11 @@ pub struct Success {
 }
 
 impl Success {
+    /// Returns the run ID for which the job succeeded. This is the same as [`label`](Self::label).
+    pub fn run_id(&self) -> &str {
+        &self.label
+    }
+
     /// Parses a completion record. Any string counts as a success, including a record in a future
     /// format.
     pub(crate) fn read(label: String, record: &str) -> Self {
@@ -125,6 +130,11 @@ pub(crate) fn completion_record_key(lock: &Keys, label: &str) -> Result<Keys, In
     if !(1..=MAX_LABEL_BYTES).contains(&label.len()) || label.contains(is_separator) {
         return Err(InvalidInput::SuccessLabel { label: label.to_owned() });
     }
+    record_key(lock, label)
+}
+
+/// Like [`completion_record_key`], but does not validate `label`.
+pub(super) fn record_key(lock: &Keys, label: &str) -> Result<Keys, InvalidInput> {
     match lock.as_slice() {
         [key] => {
             Ok(lock.auxiliary_key(key.between(COMPLETION_RECORD_PREFIX, &format!(" {label}"))))
@@ -141,15 +151,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_REPAIR_TTL: Duration = Duration::from_secs(1);
 
 /// The nodes' replies to a lookup.
-struct Lookup {
-    /// The most recent record that any node returned.
-    record: Option<Arc<String>>,
+pub(super) struct Lookup {
+    /// The record of each node that has one.
+    pub(super) copies: Vec<Arc<String>>,
     /// The nodes that have a record.
     with: NodeSet,
     /// The nodes that replied that they have no record.
     without: NodeSet,
     /// If fewer than a quorum of nodes replied, an error for each node that did not.
-    failures: Option<Vec<NodeError>>,
+    pub(super) failures: Option<Vec<NodeError>>,
 }
 
 /// Waits for the first connections to a quorum, and then for up to `time_limit` for the other
@@ -177,7 +187,8 @@ pub(crate) async fn find(
     key: &Keys,
     time_limit: Duration,
 ) -> Result<Option<Arc<String>>, Vec<NodeError>> {
-    let Lookup { record, with, without, failures } = lookup(nodes, key, time_limit).await;
+    let Lookup { copies, with, without, failures } = lookup(nodes, key, time_limit).await;
+    let record = copies.into_iter().max_by_key(|it| Success::read(String::new(), it).at);
     match (&record, failures) {
         (Some(record), _) if !without.is_empty() => {
             let left = time_left(nodes, key, with, time_limit).await;
@@ -216,10 +227,10 @@ async fn time_left(
     }
 }
 
-async fn lookup(nodes: &Arc<Nodes>, key: &Keys, time_limit: Duration) -> Lookup {
+pub(super) async fn lookup(nodes: &Arc<Nodes>, key: &Keys, time_limit: Duration) -> Lookup {
     let end = saturating_add(nodes.clock.now(), time_limit);
     let mut ballot = Ballot::new(nodes);
-    let mut record = None;
+    let mut copies = Vec::new();
     let mut with = NodeSet::EMPTY;
     let mut without = NodeSet::EMPTY;
     let request = record_request(nodes, Verb::ReadRecord, key, None, time_limit);
@@ -229,8 +240,7 @@ async fn lookup(nodes: &Arc<Nodes>, key: &Keys, time_limit: Duration) -> Lookup 
             let failure = match reply {
                 Reply::Found(Some(found)) => {
                     with = with.with(index);
-                    let records = record.take().into_iter().chain([found]);
-                    record = records.max_by_key(|it| Success::read(String::new(), it).at);
+                    copies.push(found);
                     None
                 }
                 Reply::Found(None) => {
@@ -246,7 +256,7 @@ async fn lookup(nodes: &Arc<Nodes>, key: &Keys, time_limit: Duration) -> Lookup 
         })
         .await;
     let failures = (ballot.close() != Verdict::Won).then(|| ballot.errors(nodes, end));
-    Lookup { record, with, without, failures }
+    Lookup { copies, with, without, failures }
 }
 
 /// Writes a completion record to every node and waits for a quorum to confirm it.
@@ -267,22 +277,8 @@ pub(crate) async fn write(
     time_limit: Duration,
     on_pending: impl FnOnce(&[NodeError]),
 ) -> Result<(), Vec<NodeError>> {
-    let request = record_request(nodes, Verb::WriteRecord, key, Some(record), time_limit);
-    let [end, last] =
-        [time_limit, RECORD_RETRY_PERIOD].map(|span| saturating_add(request.asked, span));
-    let mut ballot = Ballot::new(nodes);
-    let wake = WakePolicy::Decided { needed: nodes.quorum() };
-    nodes
-        .ask(nodes.all(), request, wake)
-        .until(end, |index, reply| {
-            let failure = (!reply.is_success()).then(|| reply.into_failure());
-            ballot.record(index, failure)
-        })
-        .await;
-    if ballot.close() == Verdict::Won {
-        return Ok(());
-    }
-    let failures = ballot.errors(nodes, end);
+    let last = saturating_add(nodes.clock.now(), RECORD_RETRY_PERIOD);
+    let Err(failures) = send(nodes, key, record, time_limit).await else { return Ok(()) };
     on_pending(&failures);
     while nodes.clock.now() < last {
         nodes.clock.sleep_until(saturating_add(nodes.clock.now(), POLL_INTERVAL)).await;
@@ -291,6 +287,29 @@ pub(crate) async fn write(
         }
     }
     Err(failures)
+}
+
+/// Queues a record for every node. The future waits for up to `time_limit` for a quorum to confirm it.
+pub(super) fn send<'a>(
+    nodes: &'a Arc<Nodes>,
+    key: &Keys,
+    record: Arc<String>,
+    time_limit: Duration,
+) -> impl Future<Output = Result<(), Vec<NodeError>>> + use<'a> {
+    let request = record_request(nodes, Verb::WriteRecord, key, Some(record), time_limit);
+    let end = saturating_add(request.asked, time_limit);
+    let mut replies =
+        nodes.ask(nodes.all(), request, WakePolicy::Decided { needed: nodes.quorum() });
+    async move {
+        let mut ballot = Ballot::new(nodes);
+        replies
+            .until(end, |index, reply| {
+                let failure = (!reply.is_success()).then(|| reply.into_failure());
+                ballot.record(index, failure)
+            })
+            .await;
+        if ballot.close() == Verdict::Won { Ok(()) } else { Err(ballot.errors(nodes, end)) }
+    }
 }
 
 fn record_request(

@@ -10,7 +10,7 @@ use crate::error::{Cause, Error, NodeError};
 use crate::handle::Redlock;
 use crate::job::completion;
 use crate::job::completion::{Success, completion_record_key, header, record};
-use crate::job::history::History;
+use crate::job::history::{History, Replies};
 use crate::lock::client::Client;
 use crate::lock::guard::Guard;
 use crate::lock::hold::no_quorum;
@@ -18,6 +18,7 @@ use crate::observe::Event;
 use crate::quorum::spec::LockSpec;
 use crate::resources::{Keys, Resources};
 use crate::runtime::clock::saturating_add;
+
 impl Redlock {
     /// Returns the completion records of the job `name` for the run IDs in `labels`.
     ///
@@ -67,6 +68,39 @@ impl Redlock {
             let lookups =
                 labels.iter().map(|(key, label)| find_success(&client, &spec, key, label));
             Ok(try_join_all(lookups).await?.into_iter().flatten().collect())
+        }
+    }
+
+    /// Deletes the history of the job `name`, so that `quorlock jobs` no longer lists it or reports it
+    /// as overdue. Returns whether the job had a history.
+    ///
+    /// This is what `quorlock history --forget` does. Stop the job on every replica first, because
+    /// its next attempt would add it again. Completion records are kept, so no run is repeated.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NoQuorum`] unless every node has confirmed the deletion. Call the method again later.
+    /// - [`Error::InvalidInput`] if no job can have this name.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the handle was closed or inherited across a fork.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the history may or may not be deleted.
+    pub fn forget_job(
+        &self,
+        name: impl Into<String>,
+    ) -> impl Future<Output = Result<bool, Error>> + 'static {
+        let redlock = self.clone();
+        let name = name.into();
+        async move {
+            let history = redlock.history();
+            history.check_name(name.as_bytes())?;
+            let total = redlock.connect().await?.len();
+            let Replies { value, failures, .. } = history.forget(&name).await;
+            if failures.is_empty() {
+                return Ok(value);
+            }
+            Err(Error::NoQuorum { resources: name.into(), needed: total, total, failures })
         }
     }
 

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, Shared, WeakShared};
 use tokio::runtime::Id;
+#[cfg(feature = "schedule")]
+use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use crate::error::{Error, NodeError};
@@ -35,6 +37,22 @@ use crate::runtime::{CloseSignal, Entropy, lock, opaque_debug};
 /// The minimum number of entries in [`Reads`] at which unused ones are pruned.
 const PRUNE_THRESHOLD: usize = 64;
 
+/// The sizes of the [`Throttle`].
+#[cfg(feature = "schedule")]
+const MAX_STARTING: usize = 64;
+#[cfg(feature = "schedule")]
+const MAX_WAITING: usize = 256;
+
+/// Keeps scheduled calls that are due together from overloading a handle's connections.
+#[cfg(feature = "schedule")]
+#[derive(Debug)]
+pub(crate) struct Throttle {
+    /// One permit for each call that is sending its first requests.
+    pub(crate) starting: Semaphore,
+    /// One permit for each call that is in the wait queue of a lock.
+    pub(crate) waiting: Semaphore,
+}
+
 /// The state behind a [`Redlock`](crate::Redlock).
 #[derive(Debug)]
 pub(crate) struct Client {
@@ -52,6 +70,8 @@ pub(crate) struct Client {
     pub(crate) reads: Reads,
     pub(crate) round_trip: AverageRoundTrip,
     pub(crate) closing: CloseSignal,
+    #[cfg(feature = "schedule")]
+    pub(crate) throttle: Throttle,
 }
 
 impl Client {
@@ -87,6 +107,11 @@ impl Client {
             reads: Reads::default(),
             round_trip: AverageRoundTrip::default(),
             closing: CloseSignal::default(),
+            #[cfg(feature = "schedule")]
+            throttle: Throttle {
+                starting: Semaphore::new(MAX_STARTING),
+                waiting: Semaphore::new(MAX_WAITING),
+            },
         }
     }
 

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use crate::error::invalid_input::InvalidInput;
 use crate::resources::{FENCING_COUNTER_PREFIX, Name};
 
 /// How long a node keeps an unused counter. This is far longer than any write should be delayed.
@@ -100,8 +101,9 @@ impl Counters {
 /// conditions, and for what the store must do.
 ///
 /// A token is always below 2^53, so it fits in a signed 64-bit integer column. It converts into
-/// `u64`. With the `serde` feature, it is serialized as a plain number, and deserializing rejects a
-/// number that no node could have issued.
+/// `u64` and `i64`, and a test can create one with `FencingToken::try_from(7)`. With the `serde`
+/// feature, it is serialized as a plain number, and deserializing rejects a number that no node could
+/// have issued.
 ///
 /// # Examples
 ///
@@ -133,7 +135,6 @@ impl Counters {
 pub struct FencingToken(pub(crate) u64);
 
 impl FencingToken {
-    #[cfg(feature = "serde")]
     pub(crate) fn new(number: u64) -> Option<Self> {
         // Tokens stay in the range that the nodes' Lua scripts can count exactly.
         (1..1 << 53).contains(&number).then_some(Self(number))
@@ -142,6 +143,20 @@ impl FencingToken {
     /// Returns the token as a number.
     pub const fn get(self) -> u64 {
         self.0
+    }
+}
+
+impl TryFrom<u64> for FencingToken {
+    type Error = InvalidInput;
+
+    fn try_from(number: u64) -> Result<Self, InvalidInput> {
+        Self::new(number).ok_or(InvalidInput::FencingToken { number })
+    }
+}
+
+impl From<FencingToken> for i64 {
+    fn from(token: FencingToken) -> Self {
+        token.0.cast_signed()
     }
 }
 

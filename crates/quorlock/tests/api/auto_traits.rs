@@ -149,7 +149,8 @@ fn tracing_observer_implements_all_standard_traits() {
 #[cfg(feature = "schedule")]
 #[test]
 fn the_types_of_scheduled_jobs_can_be_used_in_spawned_tasks() {
-    use quorlock::{JobAttempt, MissCause, ScheduledJob};
+    use quorlock::{JobAttempt, JobRun, MissCause, ScheduledJob};
+    assert_eq!(line!(JobRun), "JobRun: SEND SYNC UNPIN STATIC CLONE - DEBUG -");
     assert_eq!(line!(ScheduledJob), "ScheduledJob: SEND SYNC UNPIN STATIC - - DEBUG -");
     assert_eq!(line!(MissCause), "MissCause: SEND SYNC UNPIN STATIC CLONE - DEBUG -");
     assert!(line!(JobAttempt<'static>).ends_with(": SEND SYNC UNPIN STATIC - - DEBUG -"));

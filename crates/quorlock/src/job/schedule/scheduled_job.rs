@@ -1,37 +1,32 @@
 //! The public API for a job that the replicas of a service run on a schedule.
 
+use std::any::Any;
 use std::fmt;
-use std::sync::Arc;
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
-use futures::future::join_all;
-use jiff::Timestamp;
-use jiff::tz::TimeZone;
+use futures::FutureExt;
 
-use crate::error::invalid_input::InvalidInput;
-use crate::error::{Error, MissCause};
-use crate::handle::Redlock;
+use crate::error::{Error, LostReason};
 use crate::handle::request::LockRequest;
-use crate::job::attempt::{JobOutcome, RunRequest, Running, Skip};
-use crate::job::claim::{Claim, JobKind, Policy, Stage, Steps, claim};
-use crate::job::schedule::clock_check;
-use crate::job::schedule::record::Completion;
-use crate::job::schedule::runs::{Run, Schedule};
-use crate::job::schedule::standby::{MIN_ERROR_DELAY, Now, Standby, between};
-use crate::job::schedule::syntax::{Expression, named_zone};
+use crate::job::attempt::{JobOutcome, Running};
+use crate::job::schedule::latest_run::LatestRun;
+use crate::job::schedule::replica::{Replica, Started};
+use crate::job::schedule::standby::to_system_time;
 use crate::lock::guard::Guard;
-use crate::resources::Resources;
-use crate::runtime::clock::{Clock, saturating_add};
-
-/// The time zone of a schedule that names none.
-const DEFAULT_ZONE: &str = "UTC";
+use crate::lock::guard::kinds::Fenced;
+use crate::lock::hold::HeldLease;
+use crate::quorum::fencing::FencingToken;
+use crate::runtime::clock::saturating_add;
 
 impl LockRequest {
     /// Turns the request into a job that runs on a schedule, on one of a service's replicas.
     ///
-    /// Every replica calls [`ScheduledJob::next`] in a loop. When a run is due, one replica receives
-    /// an attempt at it, and the others stand by. They take over if the work fails or its replica
-    /// dies, and skip the run once it has succeeded. The work must therefore be safe to retry.
+    /// Every replica calls [`ScheduledJob::run_until`]. When a run is due, one replica attempts it, and
+    /// the others stand by. They take over if the work fails or its replica dies, and skip the run
+    /// once it has succeeded. The work must therefore be safe to retry.
     ///
     /// `schedule` can be:
     ///
@@ -57,35 +52,16 @@ impl LockRequest {
     /// # Examples
     ///
     /// ```
-    /// use std::time::{Duration, SystemTime};
+    /// use std::time::Duration;
     ///
-    /// use quorlock::{Error, JobOutcome, Redlock};
+    /// use quorlock::{Error, Redlock};
     ///
     /// async fn report_nightly(redlock: Redlock, stop: impl Future) -> Result<(), Error> {
-    ///     let mut stop = std::pin::pin!(stop);
-    ///     let limit = Duration::from_secs(3600);
-    ///     let mut job = redlock.lock("report").max_hold(limit).schedule("0 2 * * *")?;
-    ///     loop {
-    ///         // Only the wait is canceled, so a shutdown never interrupts the work.
-    ///         let next = tokio::select! {
-    ///             _ = &mut stop => return Ok(()),
-    ///             next = job.next() => next,
-    ///         };
-    ///         match next {
-    ///             Ok(attempt) => {
-    ///                 let work = report(attempt.scheduled_at());
-    ///                 match attempt.run(work).await {
-    ///                     Ok(JobOutcome::Failed(error)) => eprintln!("the report failed: {error}"),
-    ///                     Ok(_) => {}
-    ///                     Err(error) => eprintln!("the report did not finish: {error}"),
-    ///                 }
-    ///             }
-    ///             Err(Error::Closed) => return Ok(()),
-    ///             Err(error) => eprintln!("{error}"),
-    ///         }
-    ///     }
+    ///     let job = redlock.lock("report").max_hold(Duration::from_secs(3600)).schedule("0 2 * * *")?;
+    ///     job.run_until(stop, async |run| report(run.run_id()).await, |error| eprintln!("{error}")).await;
+    ///     Ok(())
     /// }
-    /// # async fn report(_: SystemTime) -> std::io::Result<()> { Ok(()) }
+    /// # async fn report(_: &str) -> std::io::Result<()> { Ok(()) }
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Error> {
     /// #     let stop = tokio::time::sleep(Duration::from_secs(86_400));
@@ -93,66 +69,126 @@ impl LockRequest {
     /// # }
     /// ```
     #[doc(alias = "cron")]
-    pub fn schedule(mut self, schedule: &str) -> Result<ScheduledJob, Error> {
-        let invalid = |reason| InvalidInput::Schedule { reason };
-        let expression = Expression::parse(schedule).map_err(invalid)?;
-        let zone = expression.zone().map_or(Ok(TimeZone::UTC), named_zone).map_err(invalid)?;
-        let zone_name = zone.iana_name().unwrap_or(DEFAULT_ZONE).to_owned();
-        let schedule = Schedule::new(&expression, zone);
-        schedule.check_length(&zone_name).map_err(invalid)?;
+    pub fn schedule(self, schedule: &str) -> Result<ScheduledJob, Error> {
+        Ok(ScheduledJob { replica: Replica::new(self.options, schedule)? })
+    }
+}
 
-        self.options.wait_for = None;
-        self.options.hold_at_least = Duration::ZERO;
-        self.options.has_history = true;
-        // This validates the request, for which any valid run ID will do.
-        let request = RunRequest::new(self.options.clone(), "1".to_owned(), JobKind::Lock)?;
-        Ok(ScheduledJob {
-            redlock: Redlock { client: Arc::clone(&request.client) },
-            resources: request.resources().clone(),
-            standby: Standby::new(self.options.max_hold),
-            request: self,
-            schedule,
-            zone_name,
-            latest: None,
-            was_closed: false,
-        })
+impl Fenced<LockRequest> {
+    /// Turns the request into a scheduled job. This is the same as [`LockRequest::schedule`], because
+    /// [`run_until`](ScheduledJob::run_until) always provides a fencing token.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`LockRequest::schedule`].
+    pub fn schedule(self, schedule: &str) -> Result<ScheduledJob, Error> {
+        self.plain.schedule(schedule)
     }
 }
 
 /// One replica's part in a job that runs on a schedule.
 ///
 /// It is returned by [`LockRequest::schedule`], which has an example.
-#[must_use = "a scheduled job does nothing until `next` is awaited"]
+#[must_use = "a scheduled job does nothing until `run_until` or `next` is awaited"]
 pub struct ScheduledJob {
-    redlock: Redlock,
-    request: LockRequest,
-    resources: Resources,
-    schedule: Schedule,
-    zone_name: String,
-    standby: Standby,
-    /// The run that was the latest one when the clock was last read.
-    latest: Option<Run>,
-    /// Whether `next` has already reported that the handle is closed.
-    was_closed: bool,
+    replica: Replica,
 }
 
 impl ScheduledJob {
     /// Sets how long after a run's due time a replica that has just started still joins that run.
     ///
-    /// The default is one hour. A deployment at 02:10 therefore resumes the nightly run, but the
-    /// first deployment of a monthly job does not repeat last month's. A replica starts with its
-    /// first call to [`next`](Self::next), and only ever joins the most recent run.
+    /// The default is one hour, so the first deployment of a monthly job does not repeat last month's
+    /// run. For a run that another replica has already attempted, the default is 24 hours. An
+    /// unfinished run beyond the limit is reported as [`Error::Missed`].
+    ///
+    /// A replica starts when it first waits for a run, and only ever joins the most recent one.
     pub fn catch_up(mut self, limit: Duration) -> Self {
-        self.standby.catch_up = limit;
+        self.replica.standby.catch_up = Some(limit);
         self
     }
 
-    /// Waits until this replica should attempt a run, and returns with the lock held.
+    /// Limits the attempts at each run, counting all replicas. There is no limit by default.
+    ///
+    /// After the last attempt, each replica reports the run as [`Error::Missed`]. A limit of zero
+    /// therefore reports every run without starting it.
+    ///
+    /// The nodes store the count, so a run can exceed the limit during an outage or after they have
+    /// lost their data. Attempts by `quorlock run` are not counted.
+    pub fn max_attempts(mut self, limit: u32) -> Self {
+        self.replica.standby.max_attempts = Some(limit);
+        self
+    }
+
+    /// Returns when the schedule's next run is due, without contacting the nodes.
+    ///
+    /// Returns `None` if the clock is so far from the present that no run can be found.
+    pub fn next_run_at(&self) -> Option<SystemTime> {
+        let run = self.replica.schedule.latest(self.replica.now().wall).ok()?;
+        Some(to_system_time(run.next))
+    }
+
+    /// Calls `work` for each run that this replica attempts, until `stop` completes.
+    ///
+    /// `stop` cancels only the waiting, so work that has started is finished first. `work` is cloned
+    /// for each attempt, and receives a [`JobRun`] with the run ID and a fencing token. It is canceled
+    /// if the lock is lost. [`next`](Self::next) describes when attempts start.
+    ///
+    /// # Errors
+    ///
+    /// Every error is passed to `on_error`. The job continues after all of them, except for
+    /// [`Error::Closed`] and [`Error::Forked`].
+    ///
+    /// - [`Error::JobFailed`] if `work` returned an error or panicked. Panics cannot be caught in a
+    ///   program that is built with `panic = "abort"`.
+    /// - [`Error::Lost`] if the lock was lost, or [`max_hold`](LockRequest::max_hold) elapsed.
+    /// - [`Error::OtherTime`] if another schedule with this name has completed the run or a later one.
+    /// - Any error of [`next`](Self::next), such as [`Error::Missed`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops any running work, which counts as a failed attempt.
+    pub async fn run_until<F, E: fmt::Display>(
+        mut self,
+        stop: impl Future,
+        work: impl FnOnce(JobRun) -> F + Clone,
+        mut on_error: impl FnMut(Error),
+    ) where
+        F: Future<Output = Result<(), E>>,
+    {
+        self.replica.options = self.replica.options.fenced();
+        self.replica.reports_other_schedules = true;
+        let mut stop = pin!(stop);
+        self.replica.was_closed = false;
+        while !self.replica.was_closed {
+            let next = tokio::select! {
+                biased;
+                _ = &mut stop => return,
+                next = self.next() => next,
+            };
+            let outcome = match next {
+                // Boxed to keep a waiting job small.
+                Ok(attempt) => Box::pin(attempt.run_catching(work.clone())).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = outcome {
+                on_error(error);
+            }
+        }
+    }
+
+    /// Waits until this replica should attempt a run, and returns with the lock held. This is the
+    /// low-level alternative to [`run_until`](Self::run_until).
     ///
     /// A run never starts early, and a run that has succeeded on any replica is skipped. The replica
     /// stands by for a run until the next one is due. After slow work or an outage, only the most
     /// recent run starts. If this replica's attempt fails, it is offered the run again after 10
     /// seconds, and that delay doubles with each failure. Other replicas take over immediately.
+    /// If two replicas in a row die or lose the lock, the others wait for 10 seconds, and that delay
+    /// doubles up to ten minutes.
+    ///
+    /// A handle starts at most 64 of its jobs at a time, which does not limit how many are running. It
+    /// queues for the locks of up to 256 jobs that other replicas are running, and checks any further
+    /// ones at least every 30 seconds.
     ///
     /// # Errors
     ///
@@ -162,9 +198,10 @@ impl ScheduledJob {
     /// - [`Error::Missed`] reports, once, that runs which this replica stood by for have not
     ///   succeeded anywhere.
     /// - [`Error::OtherProgram`] or [`Error::OtherTime`] if another job with the same name has
-    ///   completed the run ID. The run is skipped.
+    ///   completed the run ID, or if catching up after a change of the schedule would go back to or
+    ///   before the last success. The run is skipped.
     /// - [`Error::WrongClock`] if this host's clock is more than five minutes from the nodes'.
-    /// - [`Error::ForeignRecord`], or any error that [`Redlock::lock`] returns.
+    /// - [`Error::ForeignRecord`], or any error that [`Redlock::lock`](crate::Redlock::lock) returns.
     ///
     /// The errors in the last two items do not use up the run. The following call tries again after
     /// a delay of between a second and a minute, so a loop cannot spin.
@@ -174,203 +211,23 @@ impl ScheduledJob {
     /// This method is cancel safe. Dropping the future leaves no keys on the nodes, and loses neither
     /// a run nor a report.
     pub async fn next(&mut self) -> Result<JobAttempt<'_>, Error> {
-        if self.was_closed {
-            // Keep a loop that ignores `Error::Closed` from spinning.
-            self.clock().sleep_until(saturating_add(self.clock().now(), MIN_ERROR_DELAY)).await;
-        }
-        let (run, running, guard) = match self.wait_for_attempt().await {
-            Ok(started) => started,
-            Err(error) => {
-                self.note_error(&error);
-                return Err(error);
-            }
+        let Started { latest, running, guard } = self.replica.next().await?;
+        let report = Report {
+            replica: &mut self.replica,
+            latest,
+            lease: guard.lease(),
+            is_counted: false,
+            has_succeeded: false,
         };
-        self.standby.note_attempt();
-        Ok(JobAttempt { running, guard, report: Report { job: self, run, has_succeeded: false } })
-    }
-
-    fn note_error(&mut self, error: &Error) {
-        match error {
-            // These have settled their runs, so they cannot repeat.
-            Error::Missed { .. } | Error::OtherProgram { .. } | Error::OtherTime { .. } => {}
-            Error::Closed | Error::Forked => self.was_closed = true,
-            _ => self.standby.note_error(self.latest.as_ref(), error, self.now()),
-        }
-    }
-
-    async fn wait_for_attempt(&mut self) -> Result<(Run, Running, Guard), Error> {
-        loop {
-            self.redlock.client.check_open()?;
-            let now = self.now();
-            self.standby.observe(now);
-            let run = self.latest_run(now.wall);
-            let delay = self.standby.delay(run.as_ref().ok(), now);
-            if !delay.is_zero() {
-                let sleep = self.clock().sleep_toward_wall_time(delay);
-                self.redlock.client.unless_closed(sleep).await?;
-                continue;
-            }
-            let run = run?;
-            if let Some((running, guard)) = self.try_run(&run).await? {
-                return Ok((run, running, guard));
-            }
-        }
-    }
-
-    /// Acquires the lock for `run`. Returns `None` if the run has succeeded or is over.
-    async fn try_run(&mut self, run: &Run) -> Result<Option<(Running, Guard)>, Error> {
-        let request = RunRequest::new(self.request.options.clone(), run.id.clone(), JobKind::Lock)?;
-        let redlock = self.redlock.clone();
-        let mut steps = ScheduledSteps { job: self, run, request: &request };
-        let claimed = claim(&redlock, &mut steps, &mut Policy::for_scheduler()).await?;
-        let Claim::Granted(guard) = claimed else { return Ok(None) };
-        self.report_earlier_runs(run).await?;
-        guard.check_valid()?;
-        let now = self.now().wall;
-        if !(run.at..run.next).contains(&now) {
-            return Ok(None);
-        }
-        let plan = self.schedule.plan(run, &self.zone_name).ok();
-        let (ttl, notes) = run.record(now);
-        let mut running = request.start(plan);
-        running.ttl = Some(ttl);
-        running.notes = notes;
-        Ok(Some((running, guard)))
-    }
-
-    /// Waits for the lock until `run` is over, or until earlier runs must be reported.
-    async fn acquire(&mut self, run: &Run) -> Result<Claim<()>, Error> {
-        let earlier = self.standby.earlier_runs(&self.schedule, run, self.now());
-        let report_at = self.standby.report_at(&earlier);
-        let end = report_at.map_or(run.next, |report_at| report_at.min(run.next));
-        let acquired = tokio::select! {
-            biased;
-            () = self.sleep_until(end) => None,
-            guard = self.request.clone().into_future() => Some(guard?),
-        };
-        let Some(guard) = acquired else {
-            self.note_holder(run).await?;
-            if report_at == Some(end) {
-                self.report_earlier_runs(run).await?;
-            }
-            return Ok(Claim::Skipped(()));
-        };
-
-        Ok(Claim::Granted(guard))
-    }
-
-    /// Returns whether `run` has a completion record, and settles it if so.
-    async fn is_complete(&mut self, run: &Run, request: &RunRequest) -> Result<bool, Error> {
-        let completion = self.completion(run).await?;
-        // The lookup has connected to the nodes. Its result means nothing if the clock is wrong.
-        clock_check::check(&self.redlock.client).await?;
-        let (record, other_time) = match completion {
-            Completion::Pending => return Ok(false),
-            Completion::Done(record) => (record, None),
-            Completion::OtherTime(record, reason) => (record, Some(reason)),
-        };
-        self.report_earlier_runs(run).await?;
-        self.standby.settle(run);
-        request.check_program(&record)?;
-        if let Some(reason) = other_time {
-            let resources = self.resources.clone();
-            return Err(Error::OtherTime { resources, label: record.label, reason });
-        }
-        request.report_skip(Skip::AlreadyDone);
-        Ok(true)
-    }
-
-    /// Settles the runs before `latest`, and fails if any of them has not succeeded.
-    ///
-    /// Slow work can complete a run after the next one is due. This method is therefore called only
-    /// once the lock has changed hands, or after a long wait for that.
-    async fn report_earlier_runs(&mut self, latest: &Run) -> Result<(), Error> {
-        let earlier = self.standby.earlier_runs(&self.schedule, latest, self.now());
-        let completions = join_all(earlier.iter().map(|run| self.completion(run))).await;
-        let mut missed = Vec::new();
-        for (run, completion) in earlier.iter().zip(completions) {
-            match completion {
-                Ok(Completion::Done(_)) => {}
-                Ok(_) | Err(Error::ForeignRecord { .. }) => missed.push(run),
-                Err(error) => return Err(error),
-            }
-        }
-        if let Some(run) = earlier.last() {
-            self.standby.settle(run);
-        }
-        let (Some(first), Some(last)) = (missed.first(), missed.last()) else { return Ok(()) };
-        Err(Error::Missed {
-            resources: self.resources.clone(),
-            first: to_system_time(first.at),
-            last: to_system_time(last.at),
-            count: missed.len(),
-            cause: self.standby.last_cause(first, last),
-        })
-    }
-
-    /// Finds out who has kept this replica from acquiring the lock for `run`.
-    async fn note_holder(&mut self, run: &Run) -> Result<(), Error> {
-        let holders = self.redlock.holders(self.resources.clone()).await?;
-        if let Some(holder) = holders.by_quorum.into_iter().next() {
-            self.standby.note_cause(run, MissCause::Held(Box::new(holder)));
-        }
-        Ok(())
-    }
-
-    async fn completion(&self, run: &Run) -> Result<Completion, Error> {
-        self.schedule.completion(&self.redlock, &self.resources, run).await
-    }
-
-    fn latest_run(&mut self, now: Timestamp) -> Result<Run, Error> {
-        let run = match self.latest.take() {
-            Some(run) if (run.at..run.next).contains(&now) => run,
-            _ => self.schedule.latest(now).map_err(|reason| InvalidInput::Schedule { reason })?,
-        };
-        Ok(self.latest.insert(run).clone())
-    }
-
-    fn clock(&self) -> &dyn Clock {
-        &*self.redlock.client.nodes.clock
-    }
-
-    fn now(&self) -> Now {
-        let wall = self.clock().wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let wall = Timestamp::UNIX_EPOCH.checked_add(wall).unwrap_or(Timestamp::MAX);
-        Now { wall, monotonic: self.clock().monotonic() }
-    }
-
-    /// Sleeps until the wall clock shows `end`.
-    async fn sleep_until(&self, end: Timestamp) {
-        while self.now().wall < end {
-            self.clock().sleep_toward_wall_time(between(self.now().wall, end)).await;
-        }
-    }
-}
-
-/// The steps with which a replica claims one run.
-struct ScheduledSteps<'a> {
-    job: &'a mut ScheduledJob,
-    run: &'a Run,
-    request: &'a RunRequest,
-}
-
-impl Steps for ScheduledSteps<'_> {
-    type Skip = ();
-
-    async fn look_up(&mut self, _: Stage) -> Result<Option<()>, Error> {
-        Ok(self.job.is_complete(self.run, self.request).await?.then_some(()))
-    }
-
-    async fn acquire(&mut self) -> Result<Claim<()>, Error> {
-        self.job.acquire(self.run).await
+        Ok(JobAttempt { running, report, guard })
     }
 }
 
 impl fmt::Debug for ScheduledJob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ScheduledJob")
-            .field("resources", &self.resources)
-            .field("schedule", &self.schedule.expression.text)
+            .field("resources", &self.replica.resources)
+            .field("schedule", &self.replica.schedule.expression.text)
             .finish_non_exhaustive()
     }
 }
@@ -381,17 +238,17 @@ impl fmt::Debug for ScheduledJob {
 /// in the background.
 #[must_use = "dropping an attempt counts as a failure"]
 pub struct JobAttempt<'a> {
-    // The fields are dropped in this order. The history needs the outcome before the lock is released.
+    // The fields are dropped in this order. The nodes need the outcome before the lock is released.
     running: Running,
-    guard: Guard,
     report: Report<'a>,
+    guard: Guard,
 }
 
 impl JobAttempt<'_> {
     /// Returns when the run was due. Use it instead of the current time to choose the data to work
     /// on, because an attempt can start much later.
     pub fn scheduled_at(&self) -> SystemTime {
-        to_system_time(self.report.run.at)
+        to_system_time(self.report.latest.run.at)
     }
 
     /// Returns the run ID, which is the same on every replica.
@@ -399,13 +256,13 @@ impl JobAttempt<'_> {
     /// It is the date in the schedule's time zone, such as `2027-02-02`, if the schedule has at most
     /// one run a day. Otherwise, it is the due time in UTC, such as `2027-02-02T14:05:00Z`.
     pub fn run_id(&self) -> &str {
-        &self.report.run.id
+        &self.report.latest.run.id
     }
 
     /// Runs `work`, records its outcome and releases the lock.
     ///
     /// The outcome is [`JobOutcome::Succeeded`] or [`JobOutcome::Failed`]. A success is recorded as
-    /// by [`run_job`](LockRequest::run_job), and with the same guarantees.
+    /// by [`run_job`](LockRequest::run_job), and with the same guarantees. A panic in `work` is not caught.
     ///
     /// # Errors
     ///
@@ -420,43 +277,154 @@ impl JobAttempt<'_> {
         mut self,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<JobOutcome<T, E>, Error> {
+        self.report.start().await;
         let output = self.running.work(&self.guard, work).await?;
         let Self { running, guard, mut report } = self;
-        // Set this before waiting for the nodes, because the future may be dropped meanwhile.
+        // Do this before waiting for the nodes, because the future may be dropped meanwhile.
         report.has_succeeded = output.is_ok() && guard.is_valid();
+        report.end();
         let outcome = running.end(guard, output).await;
         report.has_succeeded &= outcome.is_ok();
         outcome
     }
+
+    /// Runs the work of `run_until`, and turns its error or panic into [`Error::JobFailed`].
+    async fn run_catching<F, E: fmt::Display>(
+        self,
+        work: impl FnOnce(JobRun) -> F,
+    ) -> Result<(), Error>
+    where
+        F: Future<Output = Result<(), E>>,
+    {
+        let resources = self.guard.resources().clone();
+        let run_id = self.run_id().to_owned();
+        let run = JobRun {
+            scheduled_at: self.scheduled_at(),
+            run_id: run_id.clone(),
+            token: self.guard.token()?,
+            lease: self.guard.lease(),
+        };
+        // The alternate form includes the causes of an `anyhow::Error`.
+        let work = async move { work(run).await.map_err(|error| format!("{error:#}")) };
+        let caught = AssertUnwindSafe(work).catch_unwind().map(|outcome| {
+            let (message, is_panic) = match outcome {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(message)) => (message, false),
+                Err(panic) => (panic_message(&*panic), true),
+            };
+            Err(Error::JobFailed { resources, run_id, message, is_panic })
+        });
+        self.run(caught).await?.into_result().map(drop)
+    }
+}
+
+fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    let literal = panic.downcast_ref::<&str>().copied();
+    formatted.or(literal).unwrap_or("the panic has no message").to_owned()
 }
 
 impl fmt::Debug for JobAttempt<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JobAttempt")
-            .field("resources", &self.report.job.resources)
+            .field("resources", &self.report.replica.resources)
             .field("run_id", &self.run_id())
             .finish_non_exhaustive()
     }
 }
 
-/// Tells the job how an attempt has ended, when it is dropped.
+/// The run that the work of [`ScheduledJob::run_until`] is attempting.
+///
+/// It can be cloned and moved to other threads, and does not keep the lock alive.
+#[derive(Clone, Debug)]
+pub struct JobRun {
+    scheduled_at: SystemTime,
+    run_id: String,
+    token: FencingToken,
+    lease: Weak<HeldLease>,
+}
+
+impl JobRun {
+    /// Returns when the run was due. Use it instead of the current time to choose the data to work
+    /// on, because an attempt can start much later.
+    pub fn scheduled_at(&self) -> SystemTime {
+        self.scheduled_at
+    }
+
+    /// Returns the [run ID](JobAttempt::run_id), which is the same for every attempt at this run.
+    pub fn run_id(&self) -> &str {
+        &self.run_id
+    }
+
+    /// Returns this attempt's fencing token, which is greater than the token of every earlier attempt
+    /// of the job (G2, fencing order).
+    pub fn fencing_token(&self) -> FencingToken {
+        self.token
+    }
+
+    /// Returns `true` until the attempt ends or loses its lock. This does not contact the nodes.
+    ///
+    /// Blocking work cannot be canceled, so it should check this between its steps.
+    pub fn is_valid(&self) -> bool {
+        own_lease(&self.lease).is_some_and(|lease| lease.life.is_valid())
+    }
+}
+
+/// Returns the lease if it still exists, unless it belongs to the parent of this forked process.
+fn own_lease(lease: &Weak<HeldLease>) -> Option<Arc<HeldLease>> {
+    lease.upgrade().filter(|lease| !lease.nodes.coalescer.home().is_forked_child())
+}
+
+/// Tells this replica and the others how an attempt has ended, at the latest when it is dropped.
 struct Report<'a> {
-    job: &'a mut ScheduledJob,
-    run: Run,
+    replica: &'a mut Replica,
+    latest: LatestRun,
+    lease: Weak<HeldLease>,
+    /// Whether the nodes count this attempt as a death.
+    is_counted: bool,
     has_succeeded: bool,
+}
+
+impl Report<'_> {
+    /// Counts the attempt on the nodes before its work can kill this process.
+    async fn start(&mut self) {
+        if self.may_write() {
+            self.is_counted = true;
+            self.latest.start_attempt();
+            // The record is advisory, and is resent to the nodes that have not confirmed it.
+            let _ = self.replica.store.write(&self.latest, self.replica.now().wall).await;
+        }
+    }
+
+    fn end(&mut self) {
+        if std::mem::take(&mut self.is_counted) && self.may_write() {
+            self.latest.end_attempt(self.has_succeeded);
+            drop(self.replica.store.write(&self.latest, self.replica.now().wall));
+        }
+    }
+
+    /// Returns `false` if another replica may have written the record since this one got the lock.
+    fn may_write(&self) -> bool {
+        let Some(lease) = own_lease(&self.lease) else { return false };
+        // Reaching `max_hold` is an ordinary failure, provided that it is noticed promptly.
+        let has_timed_out =
+            matches!(lease.life.lost_error(), Error::Lost { reason: LostReason::MaxHold, .. });
+        let is_prompt = |end| lease.now() <= saturating_add(end, lease.spec.time_limit);
+        lease.life.is_valid() || has_timed_out && lease.life.hold_end().is_some_and(is_prompt)
+    }
 }
 
 impl Drop for Report<'_> {
     fn drop(&mut self) {
+        // An uncaught panic usually ends the replica, so it remains a death.
+        if !std::thread::panicking() {
+            self.end();
+        }
         if self.has_succeeded {
-            self.job.standby.settle(&self.run);
+            self.replica.standby.settle(&self.latest.run);
         } else {
-            let now = self.job.now();
-            self.job.standby.note_failure(&self.run, now);
+            let now = self.replica.now();
+            self.replica.standby.note_failure(&self.latest, now);
         }
     }
-}
-
-fn to_system_time(time: Timestamp) -> SystemTime {
-    SystemTime::UNIX_EPOCH + between(Timestamp::UNIX_EPOCH, time)
 }

@@ -6,18 +6,23 @@
 //!
 //! The functions here take the current time as an argument and do no I/O.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
 
 use crate::error::{Error, MissCause};
 use crate::job::schedule::clock_check::MAX_DIFFERENCE;
+use crate::job::schedule::latest_run::LatestRun;
 use crate::job::schedule::runs::{Run, Schedule};
 use crate::runtime::clock::saturating_add;
 
 /// How long after its due time a run is still joined by a replica that has just started.
 const DEFAULT_CATCH_UP: Duration = Duration::from_secs(60 * 60);
-/// The delay after a run's first failed attempt. It doubles with each further failure.
+/// The same for a run that another replica has attempted.
+const DEFAULT_RESUME: Duration = Duration::from_secs(24 * 60 * 60);
+/// The longest delay after attempts whose replicas have died.
+const MAX_DEATH_DELAY: Duration = Duration::from_secs(10 * 60);
+/// The delay after a run's first failed attempt, or its second death. It doubles with each further one.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The bounds of the delay after an error.
 pub(super) const MIN_ERROR_DELAY: Duration = Duration::from_secs(1);
@@ -37,14 +42,23 @@ pub(super) struct Now {
 /// What one replica knows about the runs of a job.
 #[derive(Debug)]
 pub(super) struct Standby {
-    pub(super) catch_up: Duration,
+    pub(super) catch_up: Option<Duration>,
+    pub(super) max_attempts: Option<u32>,
+    /// Whether the replica knows what earlier replicas have left unfinished.
+    pub(super) has_read_latest_run: bool,
+    /// The run that they have left unfinished, until it is settled. It may be of another schedule.
+    inherited: Option<Run>,
+    /// The due time of that run if it is of this schedule. The runs after it may be unreported too.
+    inherited_since: Option<Timestamp>,
+    /// The number of inconclusive checks for that run, and the time of the next one.
+    rechecks: Option<(u32, Instant)>,
     /// How long after the end of its interval a run may still be completed by the lock's holder.
     report_delay: Duration,
     /// When the replica began to wait. The wall clock may have been wrong at that time.
     started: Option<Instant>,
     /// The due time of the latest settled run.
     settled: Option<Timestamp>,
-    /// This replica's failed attempts at the latest run that it has attempted.
+    /// The unsuccessful attempts at the latest run that this replica has acquired the lock for.
     failures: Option<Failures>,
     /// The number of consecutive errors, and the end of the delay after the last one.
     errors: Option<(u32, Instant)>,
@@ -55,14 +69,22 @@ pub(super) struct Standby {
 #[derive(Debug)]
 struct Failures {
     due: Timestamp,
+    /// The number of its own attempts.
     count: u32,
+    /// The number of attempts by all replicas when the delay began.
+    attempts: u32,
     retry_at: Instant,
 }
 
 impl Standby {
     pub(super) fn new(max_hold: Option<Duration>) -> Self {
         Self {
-            catch_up: DEFAULT_CATCH_UP,
+            catch_up: None,
+            max_attempts: None,
+            has_read_latest_run: false,
+            inherited: None,
+            inherited_since: None,
+            rechecks: None,
             report_delay: max_hold.unwrap_or(Duration::MAX).min(MAX_REPORT_DELAY),
             started: None,
             settled: None,
@@ -94,7 +116,7 @@ impl Standby {
         if !self.is_open(run, now) {
             return until_next;
         }
-        let failures = self.failures.as_ref().filter(|it| it.due == run.at);
+        let failures = self.failures_of(run);
         let after_failure = failures.map(|it| it.retry_at.saturating_duration_since(now.monotonic));
         after_failure.unwrap_or_default().min(until_next).max(after_error)
     }
@@ -104,41 +126,138 @@ impl Standby {
         now.monotonic.saturating_duration_since(self.started.unwrap_or(now.monotonic))
     }
 
-    /// Returns whether this replica is responsible for `run`, and has not settled it.
-    fn is_open(&self, run: &Run, now: Now) -> bool {
-        let reach = self.age(now).saturating_add(self.catch_up);
-        between(run.at, now.wall) <= reach && self.settled.is_none_or(|settled| run.at > settled)
+    /// Returns whether `time` had passed when this replica started.
+    pub(super) fn is_before_start(&self, time: Timestamp, now: Now) -> bool {
+        time <= now.wall && between(time, now.wall) >= self.age(now)
     }
 
-    /// Returns the open runs before `latest` that this replica has stood by for, oldest first.
+    fn is_settled(&self, run: &Run) -> bool {
+        self.settled.is_some_and(|settled| run.at <= settled)
+    }
+
+    /// Returns whether this replica is responsible for `run`, and has not settled it.
+    pub(super) fn is_open(&self, run: &Run, now: Now) -> bool {
+        let is_inherited = self.inherited.as_ref().is_some_and(|it| it.at == run.at);
+        let default = if is_inherited { DEFAULT_RESUME } else { DEFAULT_CATCH_UP };
+        let reach = self.age(now).saturating_add(self.catch_up.unwrap_or(default));
+        between(run.at, now.wall) <= reach && !self.is_settled(run)
+    }
+
+    /// Takes on the run that `latest` shows as unfinished, in order to resume or report it.
+    pub(super) fn inherit(&mut self, latest: Option<LatestRun>, schedule: &Schedule, now: Now) {
+        self.has_read_latest_run = true;
+        let Some(LatestRun { run, .. }) = latest.filter(LatestRun::is_unfinished) else { return };
+        if self.is_settled(&run) || run.at > now.wall {
+            return;
+        }
+        if schedule.has_consecutive_runs(run.at.as_second(), run.next.as_second()) {
+            self.inherited_since = Some(run.at);
+        }
+        self.note_cause(&run, MissCause::Abandoned);
+        self.inherited = Some(run);
+    }
+
+    /// Returns whether the inherited run must be reported although `latest` is not being attempted.
+    pub(super) fn has_run_to_report(&self, latest: &Run, now: Now) -> bool {
+        self.inherited.is_some() && !self.is_open(latest, now)
+    }
+
+    /// Returns how long to wait before checking what earlier replicas have left, if that is necessary.
+    pub(super) fn recheck_in(&self, latest: &Run, now: Now) -> Option<Duration> {
+        let is_needed = !self.has_read_latest_run || self.has_run_to_report(latest, now);
+        let at = self.rechecks.map_or(now.monotonic, |(_, at)| at);
+        is_needed.then(|| at.saturating_duration_since(now.monotonic))
+    }
+
+    pub(super) fn note_check(&mut self, now: Now) {
+        let earlier = self.rechecks.map_or(0, |(count, _)| count);
+        let delay = doubled(MIN_ERROR_DELAY, earlier).min(MAX_ERROR_DELAY);
+        self.rechecks = Some((earlier.saturating_add(1), saturating_add(now.monotonic, delay)));
+    }
+
+    /// Returns the runs that this replica will not attempt, and must report unless they have
+    /// succeeded. The oldest is first.
     pub(super) fn earlier_runs(&self, schedule: &Schedule, latest: &Run, now: Now) -> Vec<Run> {
         let mut runs = Vec::new();
         let mut time = latest.just_before();
         while runs.len() < MAX_EXAMINED_RUNS
             && let Ok(run) = schedule.latest(time)
         {
-            let was_over_at_start = between(run.next, now.wall) >= self.age(now);
+            let is_responsible = if self.is_before_start(run.next, now) {
+                self.inherited_since.is_some_and(|since| run.at >= since) && !self.is_settled(&run)
+            } else {
+                self.is_open(&run, now)
+            };
             // Without its record, the outcome of a run is unknown.
             let may_have_expired = between(run.at, now.wall) >= run.record_ttl(run.at);
-            if !self.is_open(&run, now) || was_over_at_start || may_have_expired {
+            if !is_responsible || may_have_expired {
                 break;
             }
             time = run.just_before();
             runs.push(run);
         }
-        runs.reverse();
+        let is_resumed = |run: &Run| run.at == latest.at && self.is_open(latest, now);
+        runs.extend(self.inherited.clone().filter(|run| !is_resumed(run)));
+        runs.sort_by_key(|run| run.at);
+        runs.dedup_by_key(|run| run.at);
         runs
     }
 
-    /// Returns when to report the `earlier` runs even though another client still holds the lock.
-    pub(super) fn report_at(&self, earlier: &[Run]) -> Option<Timestamp> {
-        Some(add(earlier.first()?.next, self.report_delay))
+    /// Returns when to report `run` even though another client still holds the lock.
+    pub(super) fn report_at(&self, run: &Run) -> Timestamp {
+        add(run.next, self.report_delay)
     }
 
     /// Settles `run` and all runs before it.
     pub(super) fn settle(&mut self, run: &Run) {
-        self.settled = Some(run.at);
+        self.settled = self.settled.max(Some(run.at));
+        self.inherited.take_if(|it| it.at == run.at);
         self.errors = None;
+    }
+
+    /// Settles one of the [`earlier_runs`](Self::earlier_runs), without settling `latest`.
+    pub(super) fn settle_earlier(&mut self, run: &Run, latest: &Run) {
+        if run.at < latest.at {
+            self.settle(run);
+        } else {
+            self.inherited = None;
+        }
+    }
+
+    fn failures_of(&self, run: &Run) -> Option<&Failures> {
+        self.failures.as_ref().filter(|it| it.due == run.at)
+    }
+
+    /// Returns whether the run has had all its attempts. This replica's own count applies if the nodes
+    /// have lost theirs.
+    pub(super) fn is_exhausted(&self, latest: &LatestRun) -> bool {
+        let own = self.failures_of(&latest.run).map_or(0, |it| it.count);
+        self.max_attempts.is_some_and(|max| latest.attempts.max(own) >= max)
+    }
+
+    /// Starts a delay and returns `true` if the run keeps killing its replicas, unless this replica has
+    /// already waited since the last death.
+    pub(super) fn backs_off(&mut self, latest: &LatestRun, now: Now) -> bool {
+        let Some(doublings) = latest.deaths.checked_sub(2) else { return false };
+        let known = self.failures_of(&latest.run);
+        if known.is_some_and(|it| it.attempts == latest.attempts) {
+            return false;
+        }
+        let count = known.map_or(0, |it| it.count);
+        self.delay_retry(
+            latest,
+            count,
+            doubled(FIRST_RETRY_DELAY, doublings).min(MAX_DEATH_DELAY),
+            now,
+        );
+        true
+    }
+
+    fn delay_retry(&mut self, latest: &LatestRun, count: u32, delay: Duration, now: Now) {
+        let retry_at = saturating_add(now.monotonic, delay);
+        self.failures =
+            Some(Failures { due: latest.run.at, count, attempts: latest.attempts, retry_at });
+        self.note_cause(&latest.run, MissCause::Failed);
     }
 
     /// Records that this replica has begun an attempt.
@@ -146,13 +265,16 @@ impl Standby {
         self.errors = None;
     }
 
-    /// Records that this replica's attempt at `run` did not succeed.
-    pub(super) fn note_failure(&mut self, run: &Run, now: Now) {
-        let earlier = self.failures.as_ref().filter(|it| it.due == run.at);
-        let earlier = earlier.map_or(0, |it| it.count);
-        let retry_at = saturating_add(now.monotonic, doubled(FIRST_RETRY_DELAY, earlier));
-        self.failures = Some(Failures { due: run.at, count: earlier.saturating_add(1), retry_at });
-        self.note_cause(run, MissCause::Failed);
+    /// Records that this replica's attempt did not succeed.
+    pub(super) fn note_failure(&mut self, latest: &LatestRun, now: Now) {
+        let earlier = self.failures_of(&latest.run).map_or(0, |it| it.count);
+        // After the last attempt, only the report remains.
+        let delay = if self.is_exhausted(latest) {
+            Duration::ZERO
+        } else {
+            doubled(FIRST_RETRY_DELAY, earlier)
+        };
+        self.delay_retry(latest, earlier.saturating_add(1), delay, now);
     }
 
     /// Records an error that has kept this replica from attempting `run`.
@@ -163,7 +285,8 @@ impl Standby {
             _ => doubled(MIN_ERROR_DELAY, earlier),
         };
         if let Some(run) = run {
-            delay = delay.min(between(now.wall, run.next));
+            // Leave time for further tries, in case the nodes recover just after the next one.
+            delay = delay.min(between(now.wall, run.next) / 4);
             self.note_cause(run, MissCause::Error(Box::new(error.clone())));
         }
         let end = saturating_add(now.monotonic, delay.clamp(MIN_ERROR_DELAY, MAX_ERROR_DELAY));
@@ -180,10 +303,10 @@ impl Standby {
     }
 
     /// Returns the last cause that was recorded for one of the runs from `first` to `last`.
-    pub(super) fn last_cause(&self, first: &Run, last: &Run) -> MissCause {
+    pub(super) fn last_cause(&self, first: &Run, last: &Run) -> Option<MissCause> {
         let mut causes = self.causes.iter().rev().flatten();
         let cause = causes.find(|(due, _)| (first.at..=last.at).contains(due));
-        cause.map_or(MissCause::NotWaiting, |(_, cause)| cause.clone())
+        cause.map(|(_, cause)| cause.clone())
     }
 }
 
@@ -198,4 +321,8 @@ fn add(time: Timestamp, span: Duration) -> Timestamp {
 /// Returns the time from `start` to `end`, or zero if `end` is earlier.
 pub(super) fn between(start: Timestamp, end: Timestamp) -> Duration {
     end.duration_since(start).try_into().unwrap_or_default()
+}
+
+pub(super) fn to_system_time(time: Timestamp) -> SystemTime {
+    SystemTime::UNIX_EPOCH + between(Timestamp::UNIX_EPOCH, time)
 }

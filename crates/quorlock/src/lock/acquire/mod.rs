@@ -88,10 +88,22 @@ struct ChosenSlot<'a> {
 }
 
 /// Acquires a lock, waiting for as long as another client holds it.
+pub(crate) fn lock(
+    client: &Arc<Client>,
+    params: &LockParams,
+) -> impl Future<Output = Result<Guard, Error>> + Send {
+    lock_or_give_up(client, params, || true)
+}
+
+/// Like [`lock`], but asks `may_wait` before it begins to wait, and fails if the answer is no.
 ///
 /// The first attempt is made outside the retry loop, so that an uncontended lock does not pay
 /// for setting up the wait.
-pub(crate) async fn lock(client: &Arc<Client>, params: &LockParams) -> Result<Guard, Error> {
+pub(crate) async fn lock_or_give_up(
+    client: &Arc<Client>,
+    params: &LockParams,
+    may_wait: impl FnOnce() -> bool,
+) -> Result<Guard, Error> {
     let started = client.nodes.clock.now();
     client.check_open()?;
     let limit = WaitLimit::new(started, params.wait_for);
@@ -104,6 +116,14 @@ pub(crate) async fn lock(client: &Arc<Client>, params: &LockParams) -> Result<Gu
         && has_time_to_queue(client, params, round_trip)
     {
         drop(chosen);
+        if !may_wait() {
+            return Err(acquire_error(
+                client,
+                params,
+                AcquireFailure::UNKNOWN_HOLDER,
+                Duration::ZERO,
+            ));
+        }
         return Box::pin(wait_and_retry(client, params, limit, round_trip, None)).await;
     }
     let first = if client.nodes.are_settled() {
@@ -118,8 +138,11 @@ pub(crate) async fn lock(client: &Arc<Client>, params: &LockParams) -> Result<Gu
     }
     match first {
         Ok(guard) => Ok(guard),
-        // The retry loop is boxed too, because most locks are uncontended.
         Err(failure) => {
+            if !may_wait() {
+                return Err(acquire_error(client, params, failure, Duration::ZERO));
+            }
+            // The retry loop is boxed too, because most locks are uncontended.
             Box::pin(wait_and_retry(client, params, limit, round_trip, Some(failure))).await
         }
     }

@@ -2,6 +2,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "the rule applies only to the library itself")]
 
+mod replicas;
+mod run_until;
 mod year;
 
 use std::future::pending;
@@ -205,13 +207,16 @@ async fn after_slow_work_only_the_latest_run_starts_and_the_others_are_reported(
 
 #[tokio::test(start_paused = true)]
 async fn a_stuck_holder_is_reported_after_max_hold_or_an_hour() {
-    for (max_hold, at, count) in [(7 * MINUTE, "02-01T02:12", 2), (2 * HOUR, "02-01T03:05", 12)] {
+    for (max_hold, at) in [(7 * MINUTE, "02-01T02:12"), (2 * HOUR, "02-01T03:05")] {
         let memory = memory_at("02-01T02:00");
         let _stuck = memory.builder().label("stuck").build().unwrap().lock("a").await.unwrap();
         let mut job = memory.redlock().lock("a").max_hold(max_hold).schedule("*:0/5").unwrap();
         let (_, _, missed, cause) = next_miss(&mut job).await;
         assert!(memory.wall_clock().duration_since(utc(at)).unwrap() < SECOND);
-        assert!(missed == count && cause.to_string().contains("`stuck`"), "{missed}: {cause}");
+        // The holder may still complete a later run, so each has its own deadline.
+        assert!(missed == 1 && cause.to_string().contains("`stuck`"), "{missed}: {cause}");
+        assert_eq!(next_miss(&mut job).await.0, utc("02-01T02:05"));
+        assert!(memory.wall_clock() >= utc(at) + 5 * MINUTE);
     }
 }
 
@@ -345,4 +350,22 @@ async fn closing_the_handle_ends_the_wait_and_a_careless_loop_does_not_spin() {
     drop(next);
     assert!(matches!(job.next().await, Err(Error::Closed)));
     assert_eq!(start.elapsed(), SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_starts_if_an_outage_ends_late_in_its_interval() {
+    let memory = memory_at("02-01T02:00");
+    let mut job = job(&memory, "* * * * *");
+    memory.go_down();
+    let errors = async { while job.next().await.is_err() {} };
+    timeout(50 * SECOND, errors).await.unwrap_err();
+    memory.come_back();
+    assert_eq!(succeed(&mut job).await, "2027-02-01T02:00:00Z");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_run_is_known_without_the_nodes() {
+    let memory = memory_at("02-01T02:00");
+    memory.go_down();
+    assert_eq!(job(&memory, "02:00").next_run_at(), Some(utc("02-02T02:00")));
 }

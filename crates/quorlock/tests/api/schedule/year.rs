@@ -1,20 +1,21 @@
 //! Simulates a year of an hourly job on three replicas.
 //!
-//! The replicas are replaced in rolling deployments, and their clocks step. The nodes fail at due
-//! times, and the work fails or is slow.
+//! The replicas are replaced in rolling deployments, some of which move the schedule by half an hour, and
+//! their clocks step. The nodes fail at due times. The work fails, panics, is slow or kills its replica.
 //!
 //! A year takes minutes, so the test covers four days, or a month at full scale. `.ci/release` sets
 //! `QUORLOCK_DAYS` to a year. `QUORLOCK_SEED` selects other faults.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::ops::Range;
+use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
-use quorlock::seam::Clock;
-use quorlock::{Error, InMemory, JobOutcome, MissCause, ScheduledJob};
+use quorlock::{Error, InMemory, JobRun, LockRequest, MissCause};
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -25,6 +26,9 @@ use crate::scale::scaled;
 /// The most by which a clock can be ahead without the nodes noticing.
 const TOLERANCE: Duration = Duration::from_secs(5 * 60);
 
+/// The message of the errors and panics that are injected.
+const BUG: &str = "a bad row";
+
 struct World {
     memory: InMemory,
     log: Mutex<Log>,
@@ -34,15 +38,24 @@ struct Log {
     random: StdRng,
     /// The work fails for every run that is due before this time.
     broken_until: SystemTime,
+    /// The work kills its replica this many more times.
+    kills: u32,
+    /// Whether the next attempt is slow.
+    is_slow: bool,
+    /// The start and the end of each deployment that has moved the schedule.
+    edits: Vec<Range<SystemTime>>,
+    attempted: BTreeSet<SystemTime>,
     succeeded: BTreeSet<SystemTime>,
     /// The first and last run of each report.
     reports: Vec<(SystemTime, SystemTime)>,
     /// The start and end of the latest outage.
     outage: Range<SystemTime>,
-    /// The due times of runs whose reports were being delayed when all replicas were replaced. Only
-    /// the history, which `InMemory` does not have, reports such a run.
+    /// The due times of runs whose reports were being delayed when all replicas were replaced. If such
+    /// a run was never attempted, only the history reports it, which `InMemory` does not have.
     excused: Vec<Range<SystemTime>>,
     seen: BTreeMap<&'static str, usize>,
+    /// The assertions that have failed inside the work, where `run_until` catches them.
+    violations: Vec<String>,
 }
 
 impl World {
@@ -58,36 +71,57 @@ impl World {
         self.log().random.random_range(0..limit)
     }
 
-    /// The work borrows the world, which shows that such a loop can be spawned.
-    async fn work(&self, due: SystemTime) -> Result<(), ()> {
-        let is_slow = self.below(200) == 0;
-        sleep(if is_slow { (30 + self.below(150)) * MINUTE } else { self.below(3) * SECOND }).await;
-        if self.below(10) == 0 || due < self.log().broken_until {
-            return Err(());
+    /// The work borrows the world, which shows that such a job can be spawned.
+    async fn work(
+        &self,
+        run: JobRun,
+        clock: &HostClock,
+        death: &CancellationToken,
+    ) -> Result<(), &'static str> {
+        let due = run.scheduled_at();
+        let last_success = self.log().succeeded.last().copied();
+        assert!((due..due + HOUR).contains(&clock.wall()), "it is not the latest run");
+        assert!(due <= self.memory.wall_clock() + TOLERANCE, "it is early");
+        assert!(last_success < Some(due), "the run at {last_success:?} has already succeeded");
+        self.log().attempted.insert(due);
+
+        if self.log().kills > 0 {
+            self.log().kills -= 1;
+            self.count("died");
+            // Without its lock, the replica writes nothing more.
+            self.memory.lose("a");
+            death.cancel();
+            return pending().await;
         }
-        assert!(self.log().succeeded.insert(due), "the run at {due:?} has succeeded twice");
+        let is_slow = std::mem::take(&mut self.log().is_slow);
+        let is_slow = is_slow || self.below(200) == 0;
+        sleep(if is_slow { (30 + self.below(150)) * MINUTE } else { self.below(3) * SECOND }).await;
+        if self.below(20) == 0 {
+            resume_unwind(Box::new(BUG));
+        }
+        if self.below(10) == 0 || due < self.log().broken_until {
+            return Err(BUG);
+        }
+        let is_first = self.log().succeeded.insert(due);
+        assert!(is_first, "it has succeeded twice");
+        self.count(if self.memory.wall_clock() > due + HOUR { "slow" } else { "succeeded" });
         Ok(())
     }
 
-    async fn serve(&self, mut job: ScheduledJob, clock: &HostClock, stop: CancellationToken) {
-        while let Some(next) = stop.run_until_cancelled(job.next()).await {
-            let attempt = match next {
-                Ok(attempt) => attempt,
-                Err(error) => {
-                    self.note_error(&error);
-                    continue;
-                }
-            };
-            let due = attempt.scheduled_at();
-            assert!((due..due + HOUR).contains(&clock.wall()), "{attempt:?} is not the latest run");
-            assert!(due <= self.memory.wall_clock() + TOLERANCE, "{attempt:?} is early");
-            assert!(!self.log().succeeded.contains(&due), "{attempt:?} has already succeeded");
-            self.count(match attempt.run(self.work(due)).await {
-                Ok(JobOutcome::Succeeded(())) if self.memory.wall_clock() > due + HOUR => "slow",
-                Ok(JobOutcome::Succeeded(())) => "succeeded",
-                Ok(_) => "failed",
-                Err(_) => "lost",
-            });
+    /// Runs the job, and starts it afresh after each death, as a process manager would.
+    async fn serve(
+        &self,
+        request: LockRequest,
+        schedule: &str,
+        clock: &HostClock,
+        stop: CancellationToken,
+    ) {
+        while !stop.is_cancelled() {
+            let job = request.clone().schedule(schedule).expect("the schedule is valid");
+            let death = stop.child_token();
+            let work = |run| self.work(run, clock, &death);
+            job.run_until(death.cancelled(), work, |error| self.note_error(&error)).await;
+            stop.run_until_cancelled(sleep(5 * SECOND)).await;
         }
     }
 
@@ -113,9 +147,18 @@ impl World {
                     MissCause::Held(_) => "missed: held",
                     MissCause::Error(_) => "missed: error",
                     MissCause::Failed => "missed: failed",
+                    MissCause::Abandoned => "missed: abandoned",
                     _ => "missed: not waiting",
                 }
             }
+            Error::JobFailed { message, .. } if message != BUG => {
+                self.log().violations.push(error.to_string());
+                "violation"
+            }
+            Error::JobFailed { is_panic: true, .. } => "panicked",
+            Error::JobFailed { .. } => "failed",
+            Error::Lost { .. } => "lost",
+            Error::OtherTime { .. } => "obsolete",
             Error::NoQuorum { .. } => "no quorum",
             Error::WrongClock { .. } => "wrong clock",
             _ => panic!("unexpected error: {error}"),
@@ -133,10 +176,11 @@ impl Replica {
     fn start(world: &Arc<World>) -> Self {
         let (clock, redlock) = HostClock::start(&world.memory);
         let request = redlock.lock("a").ttl(MINUTE).max_hold(170 * MINUTE);
-        let job = request.schedule("@hourly").expect("the schedule is valid");
+        let schedule = ["@hourly", "30 * * * *"][world.log().edits.len() % 2];
         let stop = CancellationToken::new();
         let (world, own_clock, stopped) = (Arc::clone(world), Arc::clone(&clock), stop.clone());
-        let task = tokio::spawn(async move { world.serve(job, &own_clock, stopped).await });
+        let task =
+            tokio::spawn(async move { world.serve(request, schedule, &own_clock, stopped).await });
         Self { clock, stop, task }
     }
 
@@ -152,19 +196,37 @@ impl Replica {
     }
 }
 
+/// Replaces the replicas one after another.
+async fn deploy(world: &Arc<World>, replicas: &mut Vec<Replica>) {
+    let start = world.memory.wall_clock();
+    let is_edit = world.below(3) == 0;
+    world.count(if is_edit { "edit" } else { "deployment" });
+    world.log().edits.extend(is_edit.then_some(start..start));
+    world.excuse_delayed_reports().await;
+    for _ in 0..replicas.len() {
+        replicas.remove(0).stop(world.below(2) == 0).await;
+        sleep(world.below(5) * SECOND).await;
+        replicas.push(Replica::start(world));
+    }
+    if is_edit && let Some(edit) = world.log().edits.last_mut() {
+        edit.end = world.memory.wall_clock();
+    }
+}
+
+impl Log {
+    /// Returns whether the schedule had a run at `due` throughout the following hour.
+    fn was_scheduled(&self, due: SystemTime, is_half_hour: bool) -> bool {
+        let begun = self.edits.iter().filter(|edit| edit.start <= due + HOUR).count();
+        let finished = self.edits.iter().filter(|edit| edit.end <= due).count();
+        begun == finished && finished % 2 == usize::from(is_half_hour)
+    }
+}
+
 /// Injects a fault around the due time that is a minute away.
 async fn disturb(world: &Arc<World>, replicas: &mut Vec<Replica>) {
     sleep((50 + world.below(20)) * SECOND).await;
     match world.below(30) {
-        0 => {
-            world.count("deployment");
-            world.excuse_delayed_reports().await;
-            for _ in 0..replicas.len() {
-                replicas.remove(0).stop(world.below(2) == 0).await;
-                sleep(world.below(5) * SECOND).await;
-                replicas.push(Replica::start(world));
-            }
-        }
+        0 => deploy(world, replicas).await,
         1 => {
             let start = world.memory.wall_clock();
             world.memory.go_down();
@@ -183,6 +245,17 @@ async fn disturb(world: &Arc<World>, replicas: &mut Vec<Replica>) {
         3 if world.below(5) == 0 => {
             world.log().broken_until = world.memory.wall_clock() + 2 * HOUR;
         }
+        4 => world.log().kills = 5,
+        // Deploy during a run that is slow, or that keeps failing.
+        5 if world.below(3) == 0 => {
+            if world.below(2) == 0 {
+                world.log().is_slow = true;
+            } else {
+                world.log().broken_until = world.memory.wall_clock() + HOUR;
+            }
+            sleep((30 + world.below(120)) * MINUTE).await;
+            deploy(world, replicas).await;
+        }
         _ => {}
     }
 }
@@ -197,6 +270,11 @@ async fn every_run_succeeds_once_or_is_reported() {
     let log = Log {
         random: StdRng::seed_from_u64(seed),
         broken_until: start,
+        kills: 0,
+        is_slow: false,
+        edits: Vec::new(),
+        attempted: BTreeSet::new(),
+        violations: Vec::new(),
         succeeded: BTreeSet::new(),
         reports: Vec::new(),
         outage: start..start,
@@ -206,7 +284,8 @@ async fn every_run_succeeds_once_or_is_reported() {
     let world = Arc::new(World { memory: memory_at("01-01T00:00"), log: Mutex::new(log) });
     let mut replicas: Vec<_> = (0..3).map(|_| Replica::start(&world)).collect();
     for hour in 1..hours {
-        let fault_at = start + hour * HOUR - MINUTE;
+        let offset = [Duration::ZERO, HOUR / 2][world.log().edits.len() % 2];
+        let fault_at = start + hour * HOUR + offset - MINUTE;
         let Ok(wait) = fault_at.duration_since(world.memory.wall_clock()) else { continue };
         sleep(wait).await;
         disturb(&world, &mut replicas).await;
@@ -217,12 +296,17 @@ async fn every_run_succeeds_once_or_is_reported() {
     }
 
     let log = world.log();
-    let runs = (0..hours).map(|hour| start + hour * HOUR);
+    assert_eq!(log.violations, [""; 0]);
+    let runs = (0..2 * hours).filter_map(|half| {
+        let due = start + half * HOUR / 2;
+        (log.attempted.contains(&due) || log.was_scheduled(due, half % 2 == 1)).then_some(due)
+    });
     let missed: BTreeSet<_> = runs.filter(|due| !log.succeeded.contains(due)).collect();
     let mut excused = 0;
     for due in &missed {
         if !log.reports.iter().any(|(first, last)| (first..=last).contains(&due)) {
-            let is_excused = log.excused.iter().any(|runs| runs.contains(due));
+            let is_excused =
+                !log.attempted.contains(due) && log.excused.iter().any(|runs| runs.contains(due));
             assert!(is_excused, "the run at {due:?} has neither succeeded nor been reported");
             excused += 1;
         }
@@ -231,6 +315,6 @@ async fn every_run_succeeds_once_or_is_reported() {
     println!("{:?}", log.seen);
     assert!(missed.len() < hours as usize / 20, "{} runs were missed", missed.len());
     // The rarest outcomes need more than a month.
-    let expected = if hours >= 365 * 24 { 11 } else { scaled(4, 8) };
+    let expected = if hours >= 365 * 24 { 16 } else { scaled(6, 12) };
     assert!(log.seen.len() >= expected, "too few outcomes have occurred: {:?}", log.seen);
 }

@@ -12,6 +12,8 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 const EXAMPLES: &str = "A schedule is five cron fields such as \"0 2,14 * * *\", an OnCalendar value such as \"Mon..Fri 02:00\", or a time such as 02:00";
 
+const SHORT_INTERVALS: &str = "a schedule runs at most once a minute; for a shorter interval, use a timer inside the library's `lead`";
+
 /// The longest schedule that is parsed, in bytes.
 const MAX_BYTES: usize = 4096;
 
@@ -157,6 +159,7 @@ fn to_cron(words: &[&str]) -> Result<String, String> {
     }
     Err(match words {
         [] => "the schedule is empty".to_owned(),
+        ["@every", ..] => format!("unknown schedule {:?}: {SHORT_INTERVALS}", words.join(" ")),
         [first, ..] if first.starts_with('@') || first.starts_with(char::is_alphabetic) => {
             format!(
                 "unknown schedule {:?}: expected a name such as @hourly, @daily, @weekly or @monthly",
@@ -167,12 +170,30 @@ fn to_cron(words: &[&str]) -> Result<String, String> {
             format!("invalid time {word:?}: expected HH:MM")
         }
         [_] => "found only one field; in a shell, put the schedule in quotes".to_owned(),
+        [seconds, rest @ ..] if starts_with_seconds(seconds, rest) => {
+            explain_seconds(seconds, rest)
+        }
         _ if words.len() > FIELDS.len() => format!(
             "found {} fields instead of five; seconds, years and user names are not part of a schedule, and a time zone goes first, as in CRON_TZ=UTC",
             words.len()
         ),
         _ => format!("found {} fields instead of five", words.len()),
     })
+}
+
+/// Returns whether a schedule has the seconds first, as other Rust schedulers and Spring expect.
+fn starts_with_seconds(seconds: &str, rest: &[&str]) -> bool {
+    let Ok(fields) = <[&str; 5]>::try_from(rest) else { return false };
+    !seconds.contains(char::is_alphabetic)
+        && parse_cron(&fields.map(str::to_owned), FixedTimeRule::All).is_ok()
+}
+
+fn explain_seconds(seconds: &str, rest: &[&str]) -> String {
+    let problem = "found 6 fields instead of five";
+    if seconds.parse::<u8>().is_ok() {
+        return format!("{problem}; a schedule has no seconds, so use {:?}", rest.join(" "));
+    }
+    format!("{problem}; {SHORT_INTERVALS}")
 }
 
 fn is_cron(words: &[&str]) -> bool {
@@ -272,7 +293,12 @@ mod tests {
             ("@reboot", "unknown schedule \"@reboot\""),
             ("@every 6h", "unknown schedule \"@every 6h\""),
             ("0 2 * *", "found 4 fields"),
-            ("0 0 2 * * *", "found 6 fields"),
+            (
+                "0 0 2 * * *",
+                "found 6 fields instead of five; a schedule has no seconds, so use \"0 2 * * *\"",
+            ),
+            ("*/10 * * * * *", "use a timer inside the library's `lead`"),
+            ("@every 10s", "use a timer inside the library's `lead`"),
             ("0 0 2 * * MON", "found 6 fields"),
             ("0 2 * * * UTC", "found 6 fields"),
             ("60 * * * *", "invalid minute \"60\": expected 0 to 59"),

@@ -1,0 +1,197 @@
+//! The record in which the replicas of a job share the state of its latest attempted run.
+//!
+//! The holder of the lock writes it at the start and at the end of each attempt. It has the form and
+//! the lifetime of a completion record, with these notes:
+//!
+//! | Note | Value |
+//! |---|---|
+//! | `run` | The run as `ID,DUE,NEXT`, with both times in seconds since the Unix epoch |
+//! | `attempts` | The number of attempts at that run |
+//! | `deaths` | How many of them in a row have not ended, including one that is still running |
+//! | `success` | The latest run that has succeeded, if any, in the same form as `run` |
+//!
+//! The record is advisory. A job runs without it, and only a completion record proves a success.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use jiff::civil::Date;
+
+use crate::error::invalid_input::InvalidInput;
+use crate::error::{Cause, NodeError};
+use crate::job::completion::{Success, connect_for_lookup, header, lookup, record_key, send};
+use crate::job::schedule::clock_check::MAX_DIFFERENCE;
+use crate::job::schedule::runs::Run;
+use crate::quorum::Nodes;
+use crate::quorum::spec::LockSpec;
+use crate::resources::Keys;
+/// Takes the place of the run ID in the key. No run ID ends with a space. The key shares the prefix of
+/// completion records, because an existing ACL may allow no other.
+const KEY_SUFFIX: &str = "latest ";
+
+/// The contents of the record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct LatestRun {
+    pub(super) run: Run,
+    pub(super) attempts: u32,
+    pub(super) deaths: u32,
+    pub(super) success: Option<Run>,
+}
+
+impl LatestRun {
+    /// Returns the state of `run` before its next attempt, given the `stored` record.
+    pub(super) fn of(run: &Run, stored: Option<Self>) -> Self {
+        match stored {
+            Some(stored) if stored.run.at == run.at && stored.is_unfinished() => {
+                Self { run: run.clone(), ..stored }
+            }
+            _ => Self {
+                run: run.clone(),
+                attempts: 0,
+                deaths: 0,
+                success: stored.and_then(|it| it.success),
+            },
+        }
+    }
+
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.success.as_ref() != Some(&self.run)
+    }
+
+    /// Returns the other runs that make `run` obsolete if they have succeeded.
+    pub(super) fn runs_since<'a>(&'a self, run: &'a Run) -> impl Iterator<Item = &'a Run> {
+        let known = [&self.run].into_iter().chain(&self.success);
+        known.filter(|other| other.at >= run.at && other.id != run.id)
+    }
+
+    pub(super) fn start_attempt(&mut self) {
+        self.attempts = self.attempts.saturating_add(1);
+        self.deaths = self.deaths.saturating_add(1);
+    }
+
+    pub(super) fn end_attempt(&mut self, has_succeeded: bool) {
+        self.deaths = 0;
+        if has_succeeded {
+            self.success = Some(self.run.clone());
+        }
+    }
+
+    fn format(&self, now: Timestamp) -> String {
+        let mut notes = vec![
+            ("run", format_run(&self.run)),
+            ("attempts", self.attempts.to_string()),
+            ("deaths", self.deaths.to_string()),
+        ];
+        notes.extend(self.success.as_ref().map(|run| ("success", format_run(run))));
+        header(Some(self.run.record_ttl(now)), &notes)
+    }
+
+    /// Returns `None` if the record is damaged, has another version, or names a future run.
+    fn parse(record: &str, now: Timestamp) -> Option<Self> {
+        if !record.starts_with("1;") {
+            return None;
+        }
+        let notes = Success::read(String::new(), record).notes;
+        Some(Self {
+            run: parse_run(notes.get("run")?, now)?,
+            attempts: notes.get("attempts")?.parse().ok()?,
+            deaths: notes.get("deaths")?.parse().ok()?,
+            success: notes.get("success").and_then(|run| parse_run(run, now)),
+        })
+    }
+
+    /// Picks the most advanced of the nodes' copies. A node that was down may have an older one.
+    fn newest(copies: &[Arc<String>], now: Timestamp) -> Option<Self> {
+        let copies = copies.iter().filter_map(|copy| Self::parse(copy, now));
+        copies.max_by_key(|it| (it.run.at, it.attempts, it.deaths == 0))
+    }
+}
+
+fn format_run(run: &Run) -> String {
+    format!("{},{},{}", run.id, run.at.as_second(), run.next.as_second())
+}
+
+fn parse_run(text: &str, now: Timestamp) -> Option<Run> {
+    let time = |seconds: &str| Timestamp::from_second(seconds.parse().ok()?).ok();
+    let (id, times) = text.split_once(',')?;
+    let (at, next) = times.split_once(',')?;
+    let run = Run { id: id.to_owned(), at: time(at)?, next: time(next)?, daily_time: None };
+    let is_date = id.parse::<Date>().is_ok_and(|date| date.to_string() == id);
+    let has_valid_id = is_date || id == run.at.to_string();
+    // The writer's clock may be slightly ahead.
+    let is_due = run.at <= now.checked_add(MAX_DIFFERENCE).ok()?;
+    (has_valid_id && is_due).then_some(run)
+}
+
+/// Reads and writes one job's record.
+pub(super) struct LatestRunStore {
+    nodes: Arc<Nodes>,
+    key: Keys,
+    time_limit: Duration,
+}
+
+impl LatestRunStore {
+    pub(super) fn new(nodes: &Arc<Nodes>, spec: &LockSpec) -> Result<Self, InvalidInput> {
+        let key = record_key(&spec.keys, KEY_SUFFIX)?;
+        Ok(Self { nodes: Arc::clone(nodes), key, time_limit: spec.time_limit })
+    }
+
+    /// Returns the record, if the job has a usable one. Fails if too few nodes reply.
+    pub(super) async fn read(&self, now: Timestamp) -> Result<Option<LatestRun>, Vec<NodeError>> {
+        connect_for_lookup(&self.nodes, self.time_limit).await;
+        let found = lookup(&self.nodes, &self.key, self.time_limit).await;
+        let is_damaged = |error: &NodeError| error.failure().is_caused_by(&Cause::WrongType);
+        match found.failures {
+            Some(failures) if !failures.iter().all(is_damaged) => Err(failures),
+            _ => Ok(LatestRun::newest(&found.copies, now)),
+        }
+    }
+
+    /// Queues the record for every node. The future waits for at most one request timeout.
+    pub(super) fn write(
+        &self,
+        latest: &LatestRun,
+        now: Timestamp,
+    ) -> impl Future<Output = Result<(), Vec<NodeError>>> + use<'_> {
+        send(&self.nodes, &self.key, Arc::new(latest.format(now)), self.time_limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RECORD: &str = "1;ttl=172800;run=2027-02-01T02:00:00Z,1801447200,1801450800;attempts=3;\
+        deaths=2;success=2027-01-31,1801360800,1801447200";
+
+    fn now() -> Timestamp {
+        "2027-02-01T02:10:00Z".parse().unwrap()
+    }
+
+    #[test]
+    fn the_record_has_the_stored_format() {
+        let latest = LatestRun::parse(&format!("{RECORD};added=later"), now()).unwrap();
+        assert_eq!((latest.attempts, latest.deaths), (3, 2));
+        assert_eq!(latest.format(now()), RECORD);
+    }
+
+    #[test]
+    fn a_damaged_or_future_record_is_ignored() {
+        for (from, to) in
+            [("1;", "2;"), ("=3", "=-3"), ("deaths", "x"), ("00Z", "00Z\0"), (",", "")]
+        {
+            assert_eq!(LatestRun::parse(&RECORD.replacen(from, to, 1), now()), None, "{to}");
+        }
+        let is_read = |time: &str| LatestRun::parse(RECORD, time.parse().unwrap()).is_some();
+        assert_eq!(["2027-02-01T01:54:59Z", "2027-02-01T01:55:00Z"].map(is_read), [false, true]);
+    }
+
+    #[test]
+    fn the_most_advanced_copy_wins() {
+        let ended = RECORD.replace("deaths=2", "deaths=0");
+        let copies = [&ended, RECORD, &ended.replace("=3", "=2"), "damaged"]
+            .map(|it| Arc::new(it.to_owned()));
+        assert_eq!(LatestRun::newest(&copies, now()), LatestRun::parse(&ended, now()));
+    }
+}

@@ -1,0 +1,445 @@
+//! Waits until one replica should attempt a run, and claims that run.
+//!
+//! `standby.rs` makes the decisions, and this file does the I/O. Every request is covered by a permit of
+//! the handle's throttle. No permit is requested while the lock is held, or kept during work or a delay.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures::future::{join, try_join_all};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use tokio::sync::SemaphorePermit;
+
+use crate::error::invalid_input::InvalidInput;
+use crate::error::{Error, MissCause};
+use crate::handle::Redlock;
+use crate::handle::options::RequestOptions;
+use crate::holders::Holder;
+use crate::job::attempt::{RunRequest, Running, Skip};
+use crate::job::claim::{Claim, JobKind, Policy, Stage, Steps, claim};
+use crate::job::schedule::clock_check;
+use crate::job::schedule::latest_run::{LatestRun, LatestRunStore};
+use crate::job::schedule::record::Completion;
+use crate::job::schedule::runs::{Run, Schedule};
+use crate::job::schedule::standby::{MIN_ERROR_DELAY, Now, Standby, between, to_system_time};
+use crate::job::schedule::syntax::{Expression, named_zone};
+use crate::lock::acquire::lock_or_give_up;
+use crate::lock::client::Client;
+use crate::lock::guard::Guard;
+use crate::resources::Resources;
+use crate::runtime::clock::{Clock, sleep};
+/// The time zone of a schedule that names none.
+const DEFAULT_ZONE: &str = "UTC";
+/// How often a job tries its lock while the handle cannot queue for any more locks.
+const OVERFLOW_INTERVAL: Duration = Duration::from_secs(30);
+const SHARING_ADVICE: &str = "If you have changed the schedule, no action is needed. If these are two jobs, give each its own lock name";
+
+/// The state behind a [`ScheduledJob`](crate::ScheduledJob).
+pub(super) struct Replica {
+    redlock: Redlock,
+    pub(super) options: RequestOptions,
+    pub(super) resources: Resources,
+    pub(super) schedule: Schedule,
+    zone_name: String,
+    pub(super) standby: Standby,
+    pub(super) store: LatestRunStore,
+    /// Whether the job must have only one schedule at a time. Callers of `next` may rely on several.
+    pub(super) reports_other_schedules: bool,
+    /// The run that was the latest one when the clock was last read.
+    latest: Option<Run>,
+    /// Whether `next` has already reported that the handle is closed.
+    pub(super) was_closed: bool,
+}
+
+/// A claimed run.
+pub(super) struct Started {
+    pub(super) latest: LatestRun,
+    pub(super) running: Running,
+    pub(super) guard: Guard,
+}
+
+/// A permit of the handle's throttle, if one is held.
+type Permit<'a> = Option<SemaphorePermit<'a>>;
+
+impl Replica {
+    pub(super) fn new(mut options: RequestOptions, schedule: &str) -> Result<Self, Error> {
+        let invalid = |reason| InvalidInput::Schedule { reason };
+        let expression = Expression::parse(schedule).map_err(invalid)?;
+        let zone = expression.zone().map_or(Ok(TimeZone::UTC), named_zone).map_err(invalid)?;
+        let zone_name = zone.iana_name().unwrap_or(DEFAULT_ZONE).to_owned();
+        let schedule = Schedule::new(&expression, zone);
+        schedule.check_length(&zone_name).map_err(invalid)?;
+
+        options.wait_for = None;
+        options.hold_at_least = Duration::ZERO;
+        options.has_history = true;
+        // This validates the request, for which any valid run ID will do.
+        let request = RunRequest::new(options.clone(), "1".to_owned(), JobKind::Lock)?;
+        Ok(Self {
+            redlock: Redlock { client: Arc::clone(&request.client) },
+            resources: request.resources().clone(),
+            standby: Standby::new(options.max_hold),
+            store: LatestRunStore::new(&request.client.nodes, &request.spec)?,
+            options,
+            reports_other_schedules: false,
+            schedule,
+            zone_name,
+            latest: None,
+            was_closed: false,
+        })
+    }
+
+    /// Implements [`ScheduledJob::next`](crate::ScheduledJob::next).
+    pub(super) async fn next(&mut self) -> Result<Started, Error> {
+        if self.was_closed {
+            // Keep a loop that ignores `Error::Closed` from spinning.
+            sleep(self.clock(), MIN_ERROR_DELAY).await;
+        }
+        let started = self.wait_for_attempt().await;
+        match &started {
+            Ok(_) => self.standby.note_attempt(),
+            Err(error) => self.note_error(error),
+        }
+        started
+    }
+
+    fn note_error(&mut self, error: &Error) {
+        match error {
+            // These have settled their runs, so they cannot repeat.
+            Error::Missed { .. } | Error::OtherProgram { .. } | Error::OtherTime { .. } => {}
+            Error::Closed | Error::Forked => self.was_closed = true,
+            _ => self.standby.note_error(self.latest.as_ref(), error, self.now()),
+        }
+    }
+
+    async fn wait_for_attempt(&mut self) -> Result<Started, Error> {
+        let client = Arc::clone(&self.redlock.client);
+        loop {
+            client.check_open()?;
+            let now = self.now();
+            self.standby.observe(now);
+            let run = self.latest_run(now.wall);
+            let delay = self.standby.delay(run.as_ref().ok(), now);
+            let recheck = run.as_ref().ok().and_then(|run| self.standby.recheck_in(run, now));
+            let pause = delay.min(recheck.unwrap_or(Duration::MAX));
+            if !pause.is_zero() {
+                client.unless_closed(self.clock().sleep_toward_wall_time(pause)).await?;
+                continue;
+            }
+            let run = run?;
+            // These futures are boxed to keep a waiting job small.
+            if recheck.is_some() {
+                let _starting = start_permit(&client).await?;
+                let checked = Box::pin(self.check_earlier_replicas(&run)).await;
+                self.standby.note_check(self.now());
+                checked?;
+            }
+            if delay.is_zero()
+                && let Some(started) = Box::pin(self.try_run(&client, &run)).await?
+            {
+                return Ok(started);
+            }
+        }
+    }
+
+    /// Finds out which run earlier replicas have left unfinished, and reports it if it is out of reach.
+    async fn check_earlier_replicas(&mut self, run: &Run) -> Result<(), Error> {
+        if !self.standby.has_read_latest_run {
+            // Nothing is known to be due, so a failure is not reported. The check is repeated.
+            let Ok(latest) = self.store.read(self.now().wall).await else { return Ok(()) };
+            if clock_check::check(&self.redlock.client).await.is_err() {
+                return Ok(());
+            }
+            self.standby.inherit(latest, &self.schedule, self.now());
+        }
+        // A holder may still complete the run.
+        if self.standby.has_run_to_report(run, self.now()) && self.holder().await?.is_none() {
+            self.report_earlier_runs(run).await?;
+        }
+        Ok(())
+    }
+
+    /// Claims `run`. Returns `None` if it has succeeded, is over, or must wait.
+    async fn try_run(&mut self, client: &Client, run: &Run) -> Result<Option<Started>, Error> {
+        let request = RunRequest::new(self.options.clone(), run.id.clone(), JobKind::Lock)?;
+        let redlock = self.redlock.clone();
+        let mut steps = ScheduledSteps {
+            replica: self,
+            client,
+            run,
+            request: &request,
+            starting: None,
+            waiting: None,
+            stored: None,
+        };
+        let guard = loop {
+            steps.starting = start_permit(client).await?;
+            match Box::pin(claim(&redlock, &mut steps, &mut Policy::for_scheduler())).await {
+                Ok(Claim::Granted(guard)) => break guard,
+                Ok(Claim::Skipped(())) => return Ok(None),
+                Err(Error::Held { .. }) => steps.wait_for_room().await?,
+                Err(error) => return Err(error),
+            }
+        };
+        let stored = steps.stored.take();
+        let is_ready = Box::pin(steps.replica.check_before_attempt(run, stored, &guard)).await?;
+        let Some(latest) = is_ready else { return Ok(None) };
+
+        let plan = self.schedule.plan(run, &self.zone_name).ok();
+        let (ttl, notes) = run.record(self.now().wall);
+        let mut running = request.start(plan);
+        running.ttl = Some(ttl);
+        running.notes = notes;
+        Ok(Some(Started { latest, running, guard }))
+    }
+
+    /// Returns the state of a claimed run if its work may start now.
+    async fn check_before_attempt(
+        &mut self,
+        run: &Run,
+        stored: Option<LatestRun>,
+        guard: &Guard,
+    ) -> Result<Option<LatestRun>, Error> {
+        // An attempt overwrites the record, so an unfinished run of another schedule is reported first.
+        if !self.standby.has_read_latest_run {
+            self.standby.inherit(stored.clone(), &self.schedule, self.now());
+        }
+        self.report_earlier_runs(run).await?;
+        if let Some(stored) = &stored {
+            self.reject_obsolete(run, stored).await?;
+        }
+        guard.check_valid()?;
+        let now = self.now();
+        if !(run.at..run.next).contains(&now.wall) {
+            return Ok(None);
+        }
+        let latest = LatestRun::of(run, stored);
+        if self.standby.is_exhausted(&latest) {
+            self.standby.settle(run);
+            return Err(self.missed(run, run, 1, MissCause::MaxAttempts));
+        }
+        Ok((!self.standby.backs_off(&latest, now)).then_some(latest))
+    }
+
+    /// Settles `run` and fails if the job has succeeded for its time or a later one.
+    async fn reject_obsolete(&mut self, run: &Run, stored: &LatestRun) -> Result<(), Error> {
+        if !self.reports_other_schedules && !self.standby.is_before_start(run.at, self.now()) {
+            return Ok(());
+        }
+        for other in stored.runs_since(run) {
+            if self.has_succeeded(other).await? {
+                self.standby.settle(run);
+                let reason = format!(
+                    "this schedule's run at {} is not later than that, so it is skipped. {SHARING_ADVICE}",
+                    run.at
+                );
+                return Err(Error::OtherTime {
+                    resources: self.resources.clone(),
+                    label: other.id.clone(),
+                    reason,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether `completion` shows that `run` has a record, and settles the run if so.
+    async fn is_complete(
+        &mut self,
+        run: &Run,
+        request: &RunRequest,
+        completion: Completion,
+    ) -> Result<bool, Error> {
+        // The lookup has connected to the nodes. Its result means nothing if the clock is wrong.
+        clock_check::check(&self.redlock.client).await?;
+        let (record, mut other_time) = match completion {
+            Completion::Pending => return Ok(false),
+            Completion::Done(record) => (record, None),
+            Completion::OtherTime(record, reason) => (record, Some(reason)),
+        };
+        if self.reports_other_schedules && self.schedule.is_of_other_schedule(run, &record) {
+            other_time
+                .get_or_insert_with(|| format!("with a different schedule. {SHARING_ADVICE}"));
+        }
+        self.report_earlier_runs(run).await?;
+        self.standby.settle(run);
+        request.check_program(&record)?;
+        if let Some(reason) = other_time {
+            let resources = self.resources.clone();
+            return Err(Error::OtherTime { resources, label: record.label, reason });
+        }
+        request.report_skip(Skip::AlreadyDone);
+        Ok(true)
+    }
+
+    /// Settles the runs before `latest`, and fails if any of them has not succeeded.
+    ///
+    /// Slow work can complete a run after the next one is due. This method is therefore called only
+    /// once the lock has changed hands.
+    async fn report_earlier_runs(&mut self, latest: &Run) -> Result<(), Error> {
+        let earlier = self.standby.earlier_runs(&self.schedule, latest, self.now());
+        self.report(&earlier, latest, MissCause::NotWaiting).await
+    }
+
+    /// Ends a wait for the lock, and reports the runs that its holder has had enough time for.
+    async fn report_overdue_runs(&mut self, latest: &Run) -> Result<(), Error> {
+        let mut cause = MissCause::NotWaiting;
+        if let Some(holder) = self.holder().await? {
+            cause = MissCause::Held(Box::new(holder));
+            self.standby.note_cause(latest, cause.clone());
+        }
+        let now = self.now();
+        let mut earlier = self.standby.earlier_runs(&self.schedule, latest, now);
+        earlier.retain(|run| self.standby.report_at(run) <= now.wall);
+        self.report(&earlier, latest, cause).await
+    }
+
+    /// Settles `runs`, and fails if any of them has not succeeded.
+    async fn report(
+        &mut self,
+        runs: &[Run],
+        latest: &Run,
+        default_cause: MissCause,
+    ) -> Result<(), Error> {
+        let outcomes = try_join_all(runs.iter().map(|run| self.has_succeeded(run))).await?;
+        let mut missed = Vec::new();
+        for (run, has_succeeded) in runs.iter().zip(outcomes) {
+            self.standby.settle_earlier(run, latest);
+            if !has_succeeded {
+                missed.push(run);
+            }
+        }
+        let (Some(first), Some(last)) = (missed.first(), missed.last()) else { return Ok(()) };
+        let cause = self.standby.last_cause(first, last).unwrap_or(default_cause);
+        Err(self.missed(first, last, missed.len(), cause))
+    }
+
+    fn missed(&self, first: &Run, last: &Run, count: usize, cause: MissCause) -> Error {
+        Error::Missed {
+            resources: self.resources.clone(),
+            first: to_system_time(first.at),
+            last: to_system_time(last.at),
+            count,
+            cause,
+        }
+    }
+
+    async fn holder(&self) -> Result<Option<Holder>, Error> {
+        let holders = self.redlock.holders(self.resources.clone()).await?;
+        Ok(holders.by_quorum.into_iter().next())
+    }
+
+    /// Returns whether a run other than the current one has succeeded. Its damaged record must not stop
+    /// the current run.
+    async fn has_succeeded(&self, run: &Run) -> Result<bool, Error> {
+        match self.completion(run).await {
+            Ok(Completion::Done(_)) => Ok(true),
+            Ok(_) | Err(Error::ForeignRecord { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns when to stop waiting for the lock: when `run` is over, or an earlier run must be reported.
+    fn end_of_wait(&self, run: &Run) -> Timestamp {
+        let earlier = self.standby.earlier_runs(&self.schedule, run, self.now());
+        earlier.iter().map(|it| self.standby.report_at(it)).fold(run.next, Timestamp::min)
+    }
+
+    async fn completion(&self, run: &Run) -> Result<Completion, Error> {
+        self.schedule.completion(&self.redlock, &self.resources, run).await
+    }
+
+    fn latest_run(&mut self, now: Timestamp) -> Result<Run, Error> {
+        let run = match self.latest.take() {
+            Some(run) if (run.at..run.next).contains(&now) => run,
+            _ => self.schedule.latest(now).map_err(|reason| InvalidInput::Schedule { reason })?,
+        };
+        Ok(self.latest.insert(run).clone())
+    }
+
+    fn clock(&self) -> &dyn Clock {
+        &*self.redlock.client.nodes.clock
+    }
+
+    pub(super) fn now(&self) -> Now {
+        let wall = self.clock().wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let wall = Timestamp::UNIX_EPOCH.checked_add(wall).unwrap_or(Timestamp::MAX);
+        Now { wall, monotonic: self.clock().monotonic() }
+    }
+
+    /// Sleeps until the wall clock shows `end`.
+    async fn sleep_until(&self, end: Timestamp) {
+        while self.now().wall < end {
+            self.clock().sleep_toward_wall_time(between(self.now().wall, end)).await;
+        }
+    }
+}
+
+async fn start_permit(client: &Client) -> Result<Permit<'_>, Error> {
+    Ok(client.unless_closed(client.throttle.starting.acquire()).await?.ok())
+}
+
+/// The steps with which a replica claims one run.
+struct ScheduledSteps<'a, 'c> {
+    replica: &'a mut Replica,
+    client: &'c Client,
+    run: &'a Run,
+    request: &'a RunRequest,
+    starting: Permit<'c>,
+    waiting: Permit<'c>,
+    /// The record of the latest run, as it was read under the lock.
+    stored: Option<LatestRun>,
+}
+
+impl ScheduledSteps<'_, '_> {
+    /// Waits until the handle can queue for another lock, or until it is time to try this one again.
+    async fn wait_for_room(&mut self) -> Result<(), Error> {
+        let left = between(self.replica.now().wall, self.replica.end_of_wait(self.run));
+        let client = self.client;
+        self.waiting = tokio::select! {
+            biased;
+            permit = client.unless_closed(client.throttle.waiting.acquire()) => permit?.ok(),
+            () = sleep(self.replica.clock(), left.min(OVERFLOW_INTERVAL)) => None,
+        };
+        Ok(())
+    }
+}
+
+impl Steps for ScheduledSteps<'_, '_> {
+    type Skip = ();
+
+    async fn look_up(&mut self, stage: Stage) -> Result<Option<()>, Error> {
+        let replica = &mut *self.replica;
+        let stored = async {
+            match stage {
+                Stage::BeforeLock => None,
+                Stage::UnderLock => {
+                    replica.store.read(replica.now().wall).await.unwrap_or_default()
+                }
+            }
+        };
+        let (completion, stored) = join(replica.completion(self.run), stored).await;
+        self.stored = stored;
+        Ok(replica.is_complete(self.run, self.request, completion?).await?.then_some(()))
+    }
+
+    /// Fails with [`Error::Held`] if the handle cannot queue for another lock.
+    async fn acquire(&mut self) -> Result<Claim<()>, Error> {
+        let (client, params) = self.replica.options.clone().check()?;
+        let may_wait = || {
+            self.starting = None;
+            if self.waiting.is_none() {
+                self.waiting = self.client.throttle.waiting.try_acquire().ok();
+            }
+            self.waiting.is_some()
+        };
+        tokio::select! {
+            biased;
+            () = self.replica.sleep_until(self.replica.end_of_wait(self.run)) => {}
+            guard = lock_or_give_up(&client, &params, may_wait) => return guard.map(Claim::Granted),
+        }
+        self.replica.report_overdue_runs(self.run).await?;
+        Ok(Claim::Skipped(()))
+    }
+}

@@ -1,0 +1,156 @@
+//! Tests what replicas learn from each other: unfinished runs, edited schedules, deaths and attempts.
+
+use std::future::pending;
+
+use quorlock::{Error, InMemory, JobOutcome, MissCause, ScheduledJob};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{HOUR, MINUTE, SECOND, job, memory_at, next_miss, succeed, utc};
+
+const MONTHLY: &str = "0 2 1 * *";
+
+async fn fail(job: &mut ScheduledJob) {
+    let attempt = job.next().await.expect("an attempt is offered");
+    let outcome = attempt.run(async { Err::<(), _>(()) }).await;
+    assert_eq!(outcome.expect("the lock is held"), JobOutcome::Failed(()));
+}
+
+/// Starts a replica whose attempt never ends, as far as the nodes can tell.
+async fn die(memory: &InMemory) {
+    let mut job = job(memory, MONTHLY);
+    let work = async {
+        memory.lose("a");
+        pending::<Result<(), ()>>().await
+    };
+    let attempt = job.next().await.expect("an attempt is offered");
+    assert!(matches!(attempt.run(work).await, Err(Error::Lost { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_replica_resumes_an_attempted_run_for_a_day() {
+    let memory = memory_at("02-01T02:00");
+    fail(&mut job(&memory, MONTHLY)).await;
+    memory.set_wall_clock(utc("02-02T02:00"));
+    assert_eq!(succeed(&mut job(&memory, MONTHLY)).await, "2027-02-01");
+    assert_eq!(succeed(&mut job(&memory, MONTHLY)).await, "2027-03-01");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_starts_during_an_outage_resumes_the_run_afterward() {
+    let memory = memory_at("02-01T02:00");
+    die(&memory).await;
+    sleep(2 * HOUR).await;
+    memory.go_down();
+    let mut job = job(&memory, MONTHLY);
+    assert!(timeout(10 * MINUTE, job.next()).await.is_err());
+    memory.come_back();
+    assert_eq!(succeed(&mut job).await, "2027-02-01");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unfinished_run_beyond_reach_is_reported_once() {
+    for (now, schedule, catch_up, next) in [
+        ("02-02T02:00:01", MONTHLY, None, "2027-03-01"),
+        ("02-01T04:00", MONTHLY, Some(HOUR), "2027-03-01"),
+        ("03-01T02:30", MONTHLY, None, "2027-03-01"),
+        ("02-01T02:10", "30 * * * *", None, "2027-02-01T01:30:00Z"),
+        ("02-01T04:00", "14:00", None, "2027-02-01"),
+    ] {
+        let memory = memory_at("02-01T02:00");
+        fail(&mut job(&memory, MONTHLY)).await;
+        memory.set_wall_clock(utc(now));
+        let mut job = job(&memory, schedule);
+        if let Some(limit) = catch_up {
+            job = job.catch_up(limit);
+        }
+        let (first, _, count, cause) = timeout(SECOND, next_miss(&mut job)).await.expect(now);
+        assert_eq!((first, count), (utc("02-01T02:00"), 1), "{now}");
+        assert!(matches!(cause, MissCause::Abandoned), "{cause}");
+        assert_eq!(succeed(&mut job).await, next, "{now}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_that_an_old_replica_is_still_completing_is_not_reported() {
+    let memory = memory_at("02-01T02:00");
+    let mut old = job(&memory, MONTHLY);
+    let slow = old.next().await.unwrap().run(async {
+        sleep(5 * MINUTE).await;
+        Ok::<_, ()>(())
+    });
+    let new = async {
+        sleep(MINUTE).await;
+        succeed(&mut job(&memory, MONTHLY).catch_up(SECOND)).await
+    };
+    assert_eq!(tokio::join!(slow, new).1, "2027-03-01");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_edited_schedule_does_not_repeat_or_precede_the_last_success() {
+    for (old, fails_later, new, next) in [
+        ("37 4 * * *", false, "37 4,16 * * *", "2027-02-01T16:37:00Z"),
+        ("37 * * * *", false, "7 * * * *", "2027-02-01T05:07:00Z"),
+        ("37,42 * * * *", true, "7 * * * *", "2027-02-01T05:07:00Z"),
+    ] {
+        let memory = memory_at("02-01T04:40");
+        let (mut old, mut new) = (job(&memory, old), job(&memory, new));
+        succeed(&mut old).await;
+        if fails_later {
+            fail(&mut old).await;
+            assert_eq!(next_miss(&mut new).await.0, utc("02-01T04:42"));
+        }
+        assert!(matches!(new.next().await, Err(Error::OtherTime { .. })));
+        assert_eq!(succeed(&mut new).await, next);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_schedules_that_call_next_both_keep_running() {
+    let memory = memory_at("02-01T01:59");
+    let [mut daily, mut hourly] = ["02:00", "@hourly"].map(|it| job(&memory, it).catch_up(SECOND));
+    let ids = tokio::join!(succeed(&mut daily), succeed(&mut hourly));
+    assert_eq!((&*ids.0, &*ids.1), ("2027-02-01", "2027-02-01T02:00:00Z"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn consecutive_deaths_delay_the_takeover_until_an_attempt_ends() {
+    let memory = memory_at("02-01T02:00");
+    for expected in [0, 0, 10, 20, 40, 80, 160, 320, 600, 600] {
+        let start = Instant::now();
+        die(&memory).await;
+        assert_eq!(start.elapsed().as_secs(), expected);
+    }
+    let mut survivor = job(&memory, MONTHLY);
+    let is_free = async {
+        sleep(MINUTE).await;
+        memory.redlock().try_lock("a").await.unwrap().is_some()
+    };
+    assert!(tokio::join!(fail(&mut survivor), is_free).1, "the delay does not hold the lock");
+    timeout(SECOND, succeed(&mut job(&memory, MONTHLY))).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancellation_and_max_hold_are_not_deaths() {
+    for cancel_after in [SECOND, HOUR] {
+        let memory = memory_at("02-01T02:00");
+        for _ in 0..4 {
+            let mut job = memory.redlock().lock("a").max_hold(MINUTE).schedule(MONTHLY).unwrap();
+            let attempt = timeout(SECOND, job.next()).await.expect("the takeover is immediate");
+            drop(timeout(cancel_after, attempt.unwrap().run(pending::<Result<(), ()>>())).await);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn max_attempts_counts_all_replicas_and_starts_again_with_each_run() {
+    let memory = memory_at("02-01T02:00");
+    let [mut first, mut last, mut idle] = [(); 3].map(|()| job(&memory, MONTHLY).max_attempts(3));
+    fail(&mut first).await;
+    die(&memory).await;
+    fail(&mut last).await;
+    for job in [&mut last, &mut idle] {
+        let miss = timeout(SECOND, next_miss(job)).await.expect("the report is immediate");
+        assert!(matches!(miss, (_, _, 1, MissCause::MaxAttempts)), "{miss:?}");
+    }
+    assert_eq!(succeed(&mut last).await, "2027-03-01");
+}

@@ -1,0 +1,114 @@
+//! Tests scheduled jobs on nodes: damaged records, retired jobs, and many jobs that are due together.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
+
+use quorlock::{Error, Redlock, ScheduledJob};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::support::{MINUTE, pipes};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns a daily job that was due several hours ago, whenever the test runs.
+fn due_job(redlock: &Redlock, name: &str) -> ScheduledJob {
+    let hours = UNIX_EPOCH.elapsed().expect("the clock is set").as_secs() / 3600;
+    let job = redlock.lock(name).schedule(&format!("0 {} * * *", (hours + 12) % 24));
+    job.expect("the schedule is valid").catch_up(Duration::MAX)
+}
+
+/// Starts `count` jobs whose work never ends, and returns their tasks and the number that have begun.
+fn start_jobs(redlock: &Redlock, count: usize) -> (JoinSet<()>, Arc<AtomicUsize>) {
+    let begun = Arc::new(AtomicUsize::new(0));
+    let mut tasks = JoinSet::new();
+    for index in 0..count {
+        let begun = Arc::clone(&begun);
+        let work = async move |_| {
+            begun.fetch_add(1, Ordering::Relaxed);
+            std::future::pending::<Result<(), Error>>().await
+        };
+        let job = due_job(redlock, &index.to_string());
+        tasks.spawn(job.run_until(sleep(60 * MINUTE), work, |error| panic!("{error}")));
+    }
+    (tasks, begun)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_record_of_the_latest_run_is_replaced() {
+    const KEY: &str = "quorlock:done:a latest ";
+    let future = "1;run=2999-01-01,32472144000,32472230400;attempts=9;deaths=9";
+    for damage in [&["SET", KEY, "junk"][..], &["SET", KEY, future], &["ZADD", KEY, "1", "x"]] {
+        let (nodes, _net, builder) = pipes(3);
+        nodes.iter().for_each(|node| drop(node.run(damage)));
+        let job = due_job(&builder.build().unwrap(), "a").max_attempts(1);
+        job.run_until(sleep(SECOND), async |_| Ok::<_, Error>(()), |error| panic!("{error}")).await;
+        let record = nodes[0].run(&["GET", KEY]);
+        assert!(record.text().unwrap().contains(";attempts=1;deaths=0;success="), "{record:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn forgetting_a_job_deletes_its_history_but_not_its_successes() {
+    let (nodes, _net, builder) = pipes(3);
+    let redlock = builder.build().unwrap();
+    let job = redlock.lock("a").with_history().run_job("1", async { Ok::<_, ()>(()) });
+    job.await.unwrap().into_result().unwrap();
+    assert!(redlock.forget_job("a").await.unwrap());
+    assert!(!redlock.forget_job("a").await.unwrap());
+    assert!(redlock.history().names().await.value.is_empty());
+    assert_eq!(redlock.successes("a", ["1"]).await.unwrap().len(), 1);
+
+    nodes[0].slow(MINUTE);
+    let error = redlock.forget_job("a").await.unwrap_err();
+    assert!(matches!(&error, Error::NoQuorum { failures, .. } if failures.len() == 1), "{error}");
+    assert!(!Redlock::in_memory().forget_job("a").await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handle_starts_64_jobs_at_a_time_but_runs_any_number() {
+    let (nodes, _net, builder) = pipes(1);
+    let redlock = builder.build().unwrap();
+    redlock.lock("warm-up").run(sleep(SECOND)).await.unwrap();
+    nodes[0].slow(SECOND / 10);
+    let (_tasks, begun) = start_jobs(&redlock, 65);
+    let mut counts = Vec::new();
+    for _ in 0..100 {
+        sleep(SECOND / 30).await;
+        counts.push(begun.load(Ordering::Relaxed));
+    }
+    assert!(counts.contains(&64) && counts.ends_with(&[65]), "{counts:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handle_queues_for_256_jobs_and_still_takes_over_the_others() {
+    let (nodes, _net, builder) = pipes(1);
+    for index in 0..257 {
+        nodes[0].run(&["SET", &index.to_string(), "other", "PX", "2000"]);
+    }
+    let (_tasks, begun) = start_jobs(&builder.build().unwrap(), 258);
+    sleep(SECOND / 4).await;
+    let queues = nodes[0].keys().into_iter().filter(|key| key.starts_with("quorlock:queue:"));
+    assert_eq!((queues.count(), begun.load(Ordering::Relaxed)), (256, 1));
+    sleep(2 * SECOND).await;
+    assert_eq!(begun.load(Ordering::Relaxed), 258);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_beyond_the_queue_limit_tries_its_lock_every_30_seconds() {
+    let memory = quorlock::InMemory::new();
+    let holder = memory.redlock();
+    let mut guards = Vec::new();
+    for index in 0..256 {
+        guards.push(holder.lock(index.to_string()).await.unwrap());
+    }
+    let _last = holder.lock("last").max_hold(2 * SECOND).await.unwrap();
+    let standby = memory.redlock();
+    let _queued = start_jobs(&standby, 256);
+    sleep(SECOND).await;
+    let start = tokio::time::Instant::now();
+    let mut job = due_job(&standby, "last");
+    let _attempt = tokio::time::timeout(MINUTE, job.next()).await.unwrap().unwrap();
+    assert_eq!(start.elapsed().as_secs(), 30);
+}
