@@ -7,6 +7,7 @@ use futures::future::{join, join_all};
 use quorlock::{Error, LostReason, NodeErrorKind, Redlock};
 use quorlock_testkit::Cluster;
 
+use crate::scale::scaled;
 use crate::support::{
     BOUND, Events, MINUTE, TTL, assert_no_residue, builder_for, cluster, eventually, gray_code,
     has, holders, node_name, occupy, owners, patient, pattern, pipes,
@@ -167,7 +168,7 @@ async fn g6_an_acquire_needs_a_free_majority_and_leaves_other_clients_keys_alone
 #[tokio::test]
 async fn half_of_an_even_number_of_nodes_is_not_a_quorum() {
     let cluster = cluster(6).await;
-    for nodes in [2, 4, 6] {
+    for nodes in [2, 4, 6].into_iter().take(scaled(2, 3)) {
         let redlock = client(&cluster, 0..nodes);
         for held in gray_code(nodes) {
             let key = format!("even:{nodes}:{held:06b}");
@@ -247,7 +248,7 @@ async fn g4_keys_from_a_failed_attempt_do_not_block_the_next_attempt() {
     // the rival's release needs the remaining node, which the failed attempt had locked.
     occupy(&cluster, 0b1_0010, "split").await;
     let rival = client(&cluster, 2..4);
-    for round in 0..50 {
+    for round in 0..scaled(8, 50) {
         let held = rival.lock("split").wait_for(BOUND).await.unwrap();
         assert!(redlock.try_lock("split").await.unwrap().is_none(), "round {round}");
         assert_eq!(held.release().await.unwrap().deleted(), 2, "round {round}");

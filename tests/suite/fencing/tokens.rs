@@ -17,6 +17,7 @@ use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::time::{advance, sleep, sleep_until};
 
 use crate::acquire::command_counts::count;
+use crate::scale::scaled;
 use crate::support::{
     BOUND, Events, MAX_TTL, MINUTE, TTL, cluster, connected, eventually, holders, patient, pipes,
 };
@@ -141,7 +142,9 @@ async fn g2_token_order_does_not_depend_on_the_clients_clocks() {
 /// order depends on the clients' clocks.
 #[tokio::test(start_paused = true)]
 async fn g2_certify_on_determines_how_many_nodes_may_lose_their_counters() {
-    for (certify_on, may_forget) in [(3, 0), (4, 2), (5, 4)] {
+    for (certify_on, may_forget) in
+        [(3, 0), (4, 2), (5, 4)].into_iter().skip(scaled(1, 0)).take(scaled(1, 3))
+    {
         let mut is_broken = false;
         for forgetful in 0..1usize << 5 {
             let (nodes, net, _) = pipes(5);

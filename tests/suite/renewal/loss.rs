@@ -49,7 +49,7 @@ async fn g5_loss_is_reported_exactly_at_the_notice_time_for_random_fault_schedul
 
 #[tokio::test(start_paused = true)]
 async fn g5_no_loss_is_reported_while_a_majority_is_healthy() {
-    for seed in 0..50 {
+    for seed in 0..scaled(10, 50) {
         let mut dice = Dice::new(seed, "suite");
         let (fixture, guard) = Fixture::new(&mut dice).await;
         let watch = Watch::on(&guard);
@@ -354,7 +354,7 @@ async fn g5_loss_is_reported_before_the_validity_ends_in_100_trials_with_a_pause
             assert_eq!(trial.reason, LostReason::Expired);
             counted += 1;
         }
-        if counted >= TRIALS {
+        if counted >= scaled(10, TRIALS) {
             return assert_no_residue(&redlock, &cluster).await;
         }
     }

@@ -11,6 +11,7 @@ use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::proxy::Direction;
 use tokio::time::{sleep, timeout};
 
+use crate::scale::scaled;
 use crate::support::{Events, MS, pipes};
 
 const TTL: Duration = Duration::from_secs(10);
@@ -106,7 +107,8 @@ async fn a_lock_survives_six_seconds_of_every_fault_at_every_phase() {
     use Fault::{Frozen, Loading, Partitioned, RepliesLost, Restarted};
     for fault in [Frozen, Partitioned, RepliesLost, Restarted, Loading] {
         // The first renewal is due between 3,000 and 3,333 ms.
-        for phase in [10, 1_500, 2_900, 3_000, 3_100, 3_200, 3_300, 3_400, 5_000, 6_200] {
+        let phases = [10, 1_500, 2_900, 3_000, 3_100, 3_200, 3_300, 3_400, 5_000, 6_200];
+        for phase in phases.into_iter().step_by(scaled(3, 1)) {
             let fixture = Fixture::new(true).await;
             let guard = fixture.redlock.lock("a").await.unwrap();
             sleep(phase * MS).await;

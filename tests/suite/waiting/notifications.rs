@@ -402,7 +402,7 @@ async fn g1_a_renewed_lock_excludes_other_clients_for_twenty_ttls() {
 
 #[tokio::test(start_paused = true)]
 async fn three_clients_all_acquire_the_lock_in_turn_after_a_split_vote() {
-    for seed in 0..30 {
+    for seed in 0..scaled(8, 30) {
         let (nodes, _net, _) = pipes(5);
         // Each client is closest to different nodes, which splits the vote 2:2:1.
         let near = [[0, 1], [2, 3], [4, 4]];

@@ -335,7 +335,7 @@ async fn g10_a_distant_client_that_cannot_reach_the_home_node_gets_its_share() {
         } else {
             cut(&net, home)
         }
-        let turns = take_turns(&handles, 50 * MS, 8 * SECOND).await;
+        let turns = take_turns(&handles, 50 * MS, scaled(5, 8) * SECOND).await;
         let order: Vec<_> = turns[50..].iter().map(|turn| turn.handle).collect();
         assert!(
             order.windows(5).all(|turns| turns[0] == turns[4]) && order.contains(&3),
