@@ -33,7 +33,7 @@
 //!
 //! # async fn charge() -> std::io::Result<()> { Ok(()) }
 //! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let nodes = ["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"];
+//! let nodes = ["redis://redis-a", "redis://redis-b", "redis://redis-c"];
 //! let redlock = Redlock::builder(nodes).build()?;
 //!
 //! // The first `?` handles errors of the lock, and the second handles errors of `charge`.
@@ -222,7 +222,8 @@
 // with `lock/algorithm.rs`.
 //
 // Comments refer to the guarantees (G1 to G10) and assumptions (A1 to A8) in `docs/guarantees.md`,
-// and to the hazards (H1, H2 and so on) in `docs/internals/how-it-works.md`.
+// whose exact bounds are in `docs/internals/bounds.md`, and to the hazards (H1, H2 and so on) in
+// `docs/internals/how-it-works.md`.
 
 #[cfg(feature = "blocking")]
 pub mod blocking;
@@ -288,6 +289,7 @@ pub use crate::quorum::node_status::NodeStatus as Standing;
 /// [fencing]: crate::FencingToken
 /// [latency]: crate::guarantees#g3-a-failed-minority-adds-no-latency
 /// [library]: crate#examples
+/// [loss]: crate::guarantees#g5-a-loss-is-reported-in-time
 /// [order]: crate::Builder::certify_on
 /// [quarantine]: crate::Builder::max_ttl
 /// [service]: crate#other-tasks
@@ -301,8 +303,9 @@ pub mod concepts {}
 
 /// What quorlock guarantees, and under which assumptions.
 ///
-/// [blocking]: crate::Builder::build_with_own_thread
 /// [anomalies]: crate::Event::ClockAnomaly
+/// [blocking]: crate::Builder::build_with_own_thread
+/// [bounds]: crate#the-manual
 /// [cli]: crate#the-manual
 /// [concepts]: crate::concepts
 /// [counters]: crate::Builder::certify_on
@@ -315,21 +318,19 @@ pub mod concepts {}
 /// [group-design]: crate#the-manual
 /// [jobs]: crate::LockRequest::run_job
 /// [keys]: crate#the-manual
-/// [limits]: crate#the-manual
+/// [managed]: crate#the-manual
 /// [name-returns]: crate#the-manual
 /// [one-server]: crate#the-manual
 /// [operators]: crate#the-manual
+/// [order]: crate#the-manual
 /// [payment]: crate#the-manual
-/// [permissions]: crate#the-manual
 /// [persistence]: crate#the-manual
 /// [quarantine]: crate::concepts#restarted-nodes-are-quarantined
 /// [replace]: crate#the-manual
 /// [shared]: crate#the-manual
 /// [simulation]: crate#the-manual
 /// [timing]: crate::concepts#locks-expire-unless-they-are-renewed
-/// [wait]: crate#the-manual
 /// [waiting]: crate::Builder::wait_for
-/// [which-run]: crate#the-manual
 ///
 #[cfg(doc)]
 #[doc = include_str!("../docs/guarantees.md")]
