@@ -380,7 +380,7 @@ impl Error {
     /// This is the case for [`Held`](Self::Held), [`TooLate`](Self::TooLate) and
     /// [`Quarantined`](Self::Quarantined). It is also the case for [`NoQuorum`](Self::NoQuorum),
     /// unless configuration problems on nodes that have never accepted this handle make a quorum
-    /// impossible.
+    /// impossible. TLS and socket errors always count as temporary.
     ///
     /// It returns `false` for [`Lost`](Self::Lost). The lock may well be available again, but your
     /// work had already started, and only you know whether it is safe to repeat.

@@ -216,6 +216,9 @@ pub enum NodeErrorKind {
     /// running primary, or one sentinel names a newer primary than the majority.
     ///
     /// This is normal for a moment during a failover. Otherwise, too many of them are unreachable.
+    ///
+    /// A group with fewer than three of them has this kind for six seconds, while they find each
+    /// other, and while no primary is known. After that, it is `Misconfigured`.
     Unconfirmed,
 }
 

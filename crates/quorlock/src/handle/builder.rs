@@ -42,8 +42,9 @@ use crate::redis_node::{RedisClient, addresses_from_clients};
 impl Redlock {
     /// Returns a builder for a handle that uses the nodes at `urls`.
     ///
-    /// Use three or five independent Redis or Valkey servers. They must not be replicas of one
-    /// another. Each URL has one of these forms:
+    /// One server is enough if new locks can wait for a minute after it restarts. To keep locking
+    /// while a server is down, use three or five independent Redis or Valkey servers, which must
+    /// not be replicas of one another. Each URL has one of these forms:
     ///
     /// - `redis://[user:password@]host[:port][/db]` connects over TCP. The port defaults to 6379
     ///   and the database to 0.
@@ -407,6 +408,14 @@ impl Builder {
     /// nodes confirm each token, tokens keep increasing even if up to `2 * a - n - 1` nodes lose
     /// their counters between one holder and the next. However, a fenced lock can only be acquired
     /// while `a` nodes are reachable. All clients of a lock must use the same value.
+    ///
+    /// | Nodes | `certify_on` | May be unavailable | May lose their counters |
+    /// |---:|---:|---:|---:|
+    /// | 3 | 2 (default) | 1 | 0 |
+    /// | 3 | 3 | 0 | 2 |
+    /// | 5 | 3 (default) | 2 | 0 |
+    /// | 5 | 4 | 1 | 2 |
+    /// | 5 | 5 | 0 | 4 |
     ///
     /// Defaults to a majority of the nodes. Values below a majority or above the number of nodes
     /// are rejected.

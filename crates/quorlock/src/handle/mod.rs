@@ -110,7 +110,7 @@ impl Redlock {
     ///
     /// Calls that wait for the same names are normally served in the order in which they began,
     /// across all handles and hosts. [G10](crate::guarantees#g10-waiters-are-served-in-order) lists
-    /// the exceptions. If you poll a request and then stop polling it without dropping it, it
+    /// the main exceptions. If you poll a request and then stop polling it without dropping it, it
     /// delays the calls behind it by about three seconds.
     ///
     /// # Errors
@@ -263,6 +263,9 @@ impl Redlock {
     /// Readers and writers wait in one queue and take turns, so a waiting writer blocks new readers.
     /// Existing readers keep their locks. To go from writing to reading without releasing the lock
     /// in between, use [`Guard::downgrade`].
+    ///
+    /// So that a reader that never leaves cannot block all others, the writer admits new readers
+    /// for a while each time it has blocked them for ten of its TTLs, and at least 20 seconds.
     ///
     /// It is cheap to call this method from many tasks. Tasks that use the same handle, names and
     /// settings share a single lock on the nodes, which produces a single pair of `Acquired` and

@@ -73,6 +73,12 @@ const COUNTERS: &[(&str, &str)] = &[
 /// repository. The only labels are `node` and `reason`. Resource names are never used as labels, so
 /// the number of time series is bounded. All handles in a process share the same metrics.
 ///
+/// - Histograms and the counters of node failures and failovers appear with their first sample.
+/// - Read guards that share one acquisition count as one guard and one lock.
+/// - `quorlock_acquire_margin` counts a node that has not replied yet as healthy. It is always 0
+///   with one or two nodes, and for fenced locks if every node must confirm the token.
+/// - `quorlock_node_votes` stays 1 while a sentinel blocks new locks by naming a newer primary.
+///
 /// # Examples
 ///
 /// ```no_run
