@@ -1,5 +1,5 @@
-# Unit tests for the alert rules in the manual. `scripts/alerts/run` runs them.
-rule_files: [rules.yml]
+# Unit tests for the alert rules in docs/alerts.yml. `scripts/alerts/run` runs them.
+rule_files: [../../docs/alerts.yml]
 tests:
   - name: one node pages only while it is unavailable
     interval: 1m

@@ -1,0 +1,67 @@
+# Prometheus alert rules for quorlock. Add this file to `rule_files`, and delete any group that you
+# do not use.
+groups:
+  # For services that use `MetricsObserver`, with any number of nodes. See "Respond to an alert" in
+  # maintenance.md.
+  - name: quorlock
+    rules:
+      # Page someone.
+      - alert: QuorlockOneMoreStopsNewLocks
+        expr: |
+          min(
+            sum by (instance) (quorlock_node_votes)
+            <= floor(count by (instance) (quorlock_node_votes) / 2) + 1
+            and min by (instance) (quorlock_node_votes) == 0
+          )
+        for: 3m   # longer than a restart plus its quarantine
+      - alert: QuorlockLost
+        expr: sum(increase(quorlock_lost_total{reason!="max_hold"}[5m])) > 0
+      - alert: QuorlockNoLocks   # more attempts fail than succeed
+        expr: sum by (instance) (rate(quorlock_acquire_failures_total[5m])) > sum by (instance) (rate(quorlock_acquired_total[5m]))
+        for: 2m
+      - alert: QuorlockClock
+        expr: sum by (node) (increase(quorlock_clock_anomalies_total[15m])) > 0
+      # Handle during working hours.
+      - alert: QuorlockNodeDoesNotVote
+        expr: min by (node) (quorlock_node_votes) == 0
+        for: 5m   # longer than `max_ttl`
+      - alert: QuorlockJobFailed
+        expr: sum(increase(quorlock_jobs_failed_total[1h])) > 0
+      - alert: QuorlockNodeMayEvict
+        expr: max by (node) (quorlock_node_evicts) > 0
+      - alert: QuorlockRightMissing
+        expr: sum by (node) (increase(quorlock_old_connections_left_total[1h])) > 0
+
+  # For the output of `quorlock jobs --prometheus`. See "With Prometheus" in cron-jobs.md.
+  - name: quorlock-jobs
+    rules:
+      # If a majority of the nodes cannot be read, the command prints no metrics and the old file
+      # stays in place. The alerts about jobs ignore that file once it is ten minutes old.
+      - record: instance:quorlock_history_age:fresh
+        expr: time() - quorlock_history_read_timestamp_seconds <= 600
+      # The next two alerts last until the job succeeds, its latest run is marked as done, or its
+      # history expires or is forgotten. A retry that is still running does not end them, unless the
+      # only problem was one missed run. A failed `--force` counts as the latest outcome, although
+      # its run remains done.
+      - alert: QuorlockJobOverdue
+        expr: max by (name) (quorlock_job_overdue and on (instance) instance:quorlock_history_age:fresh) == 1
+      - alert: QuorlockJobUnsuccessful   # also covers jobs without a schedule
+        expr: max by (name) (quorlock_job_last_outcome{outcome!="succeeded"} and on (instance) instance:quorlock_history_age:fresh)
+        for: 15m
+      # Fires for a day after a scheduled job has disappeared from the history, or until its next
+      # scheduled attempt. That is expected after `quorlock history --forget`, a change of prefix,
+      # or 35 days without an attempt at a run that was due.
+      - alert: QuorlockJobVanished
+        expr: |
+          max by (name) (max_over_time(quorlock_job_missed_runs[1d]))
+          unless on (name) (quorlock_job_missed_runs and on (instance) instance:quorlock_history_age:fresh)
+          and on () instance:quorlock_history_age:fresh
+        for: 5m
+      # Damaged data of one job does not affect the metrics of the others.
+      - alert: QuorlockJobHistoryDamaged
+        expr: max(quorlock_history_damaged_jobs and on (instance) instance:quorlock_history_age:fresh) > 0
+      - alert: QuorlockJobHistoryFull
+        expr: max(quorlock_history_jobs and on (instance) instance:quorlock_history_age:fresh) >= 2000
+      - alert: QuorlockJobMetricsStale
+        expr: time() - quorlock_history_read_timestamp_seconds > 600 or absent(quorlock_history_read_timestamp_seconds)
+        for: 5m
