@@ -78,7 +78,7 @@ const EXIT_STATUS: [(Code, &str); 7] = [
     (Code::NoQuorum, NO_QUORUM),
     (Code::Held, "Another client holds the lock"),
     (Code::Nested, "An enclosing `quorlock run` already holds the lock"),
-    (Code::Lost, "The lock was lost"),
+    (Code::Lost, "The lock was lost, or the --max-hold time of `quorlock run` elapsed"),
     (Code::Misuse, MISUSE),
 ];
 
@@ -123,20 +123,27 @@ const RUN_EXIT_STATUS: [(Code, &str); 7] = [
     (Code::NoQuorum, NO_QUORUM),
     (Code::Held, "Another client holds the lock (use -E to change this status)"),
     (Code::Nested, "An enclosing `quorlock run` already holds one of the locks"),
-    (Code::Lost, "The lock was lost or --max-hold elapsed, so the command was terminated"),
+    (Code::Lost, "The lock was lost or --max-hold elapsed. The work may still have finished"),
     (Code::Misuse, MISUSE),
     (Code::NotExecutable, "The command is not executable"),
     (Code::NotFound, "The command was not found"),
 ];
 
-const RUN_LIMITS: [(&str, &str); 8] = [
+const RUN_LIMITS: [(&str, &str); 9] = [
     (
         "macOS",
         "quorlock terminates only the command's process group. Processes that leave the group \
          keep running. These include daemons, `setsid`, `timeout`, jobs of an interactive shell \
          and the command of a nested `quorlock run`. QUORLOCK_VALID_UNTIL is not set. A nested \
          quorlock that runs as another user or through `env -i` cannot find the enclosing lock or \
-         its settings.",
+         its settings. The command keeps running if `quorlock` and its `ql-keeper` process are \
+         killed together, as by `killall`.",
+    ),
+    (
+        "macOS terminals",
+        "quorlock does not see Ctrl-C while the command controls the terminal, so exit status 0 \
+         then counts as a success. In a script or pipeline, the command's first terminal \
+         operation may fail, such as turning off echo for a password prompt.",
     ),
     (
         "Suspended hosts",

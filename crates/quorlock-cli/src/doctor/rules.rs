@@ -117,7 +117,11 @@ fn node_count(node: &Node, facts: &Facts) -> Option<Problem> {
         ),
         _ => return None,
     };
-    let fix = "use three or five nodes (see docs/maintenance.md to change the list)";
+    let fix = if nodes == 1 {
+        "if your work cannot wait that long, use three nodes (docs/deployment.md)"
+    } else {
+        "use an odd number of nodes (see docs/maintenance.md to change the list)"
+    };
     Some(Problem::new("number", severity, what, why, fix))
 }
 

@@ -76,7 +76,8 @@ pub(crate) struct HistoryArgs {
     view: ViewArgs,
     /// Delete the job's history, so that a retired job is no longer listed or overdue
     ///
-    /// The completion records are kept, so a run that has succeeded is still skipped.
+    /// The completion records are kept, so a run that has succeeded is still skipped. The command
+    /// fails unless every node replies.
     #[arg(long, conflicts_with_all = ["json", "grace", "no_clock_check"])]
     forget: bool,
     /// The job's lock name

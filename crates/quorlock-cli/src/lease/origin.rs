@@ -3,6 +3,10 @@
 //!
 //! With a different prefix or different nodes, a lock that is still held looks exactly like a lost
 //! one.
+//!
+//! Another host may reach the same servers at other addresses. If all addresses differ, or the
+//! `node_names` match, the difference is therefore reported only if the lock is not found. If a
+//! lease without an origin has not expired but its lock is not found, its file is kept.
 
 use serde::{Deserialize, Serialize};
 

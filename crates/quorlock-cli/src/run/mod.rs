@@ -73,6 +73,7 @@ const GROUP_NODE_TIMEOUT: Duration = Duration::from_secs(20);
 /// terminated before another client can acquire the lock.
 ///
 /// Commands that wait for the same lock normally run in the order in which they began to wait.
+/// One that is suspended with Ctrl-Z gives up its position until it is resumed.
 #[derive(Args, Debug, Deserialize, Serialize)]
 #[command(after_long_help = help::text(&help::run_sections()))]
 pub(crate) struct RunArgs {
@@ -82,6 +83,8 @@ pub(crate) struct RunArgs {
     ///
     /// Use this by hand, with --once or --schedule, to repeat a run. In a crontab, it would make
     /// every host run the job. The run still counts as done if the repetition fails.
+    ///
+    /// A forced start never sleeps until the next scheduled run.
     #[arg(long)]
     pub(crate) force: bool,
     /// Treat these exit statuses of the command as success, and exit with status 0 for them
@@ -100,6 +103,7 @@ pub(crate) struct RunArgs {
     /// A restarted node refuses to grant locks for a minute (the max_ttl setting). By default, a
     /// job waits for this quarantine if it ends within ten minutes. --wait and --no-wait turn that
     /// off, except for a Sentinel group or a cluster, where a quarantine follows every failover.
+    /// A quarantine that is caused by a change of max_ttl gets no extra time.
     ///
     /// If this host connects after another host has finished and released the lock, the job runs a
     /// second time. Use --once to prevent this.
@@ -120,9 +124,14 @@ pub(crate) struct RunArgs {
     #[arg(short = 'E', long, value_name = "N", default_value_t = Code::Held as u8)]
     pub(crate) busy_code: u8,
     /// Set how long the lock blocks other clients if this host crashes [default: 10s]
+    ///
+    /// A long job does not need a long TTL, because the lock is renewed while the command runs.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) ttl: Option<Duration>,
     /// Terminate the command after it has held the lock for DURATION
+    ///
+    /// The command receives SIGTERM, and then SIGKILL within one TTL. The run counts as failed even
+    /// if the command finishes its work in between.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) max_hold: Option<Duration>,
     /// Hold the lock for at least DURATION, even if the command exits sooner

@@ -57,10 +57,13 @@ pub(crate) struct OnceArgs {
     schedule: Option<String>,
     /// Interpret the schedule in this time zone, such as UTC or Europe/Berlin
     ///
-    /// The default is the zone in the schedule, then CRON_TZ, and then the system's time zone.
+    /// The default is the zone in the schedule, then CRON_TZ, then TZ, and then the system's zone.
     #[arg(long, value_name = "ZONE", requires = "schedule", conflicts_with = "once")]
     timezone: Option<String>,
     /// Use the schedule even if this host's clock is more than five minutes from the nodes' clocks
+    ///
+    /// The check compares this host with a majority of the nodes. It ignores nodes that deny the
+    /// TIME command or do not reply within two seconds, so it can miss a wrong clock.
     #[arg(long, requires = "schedule", conflicts_with = "once")]
     no_clock_check: bool,
 }

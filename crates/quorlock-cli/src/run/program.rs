@@ -1,4 +1,12 @@
 //! Identifies the program that a command runs, to detect two jobs that share a lock name.
+//!
+//! The comparison looks past common wrappers and interpreters, so `nice php8.3 a.php` and `sh -c
+//! 'php a.php'` are the same program as `php a.php`, but `php b.php` is not. It stops at the first
+//! unknown option, and ignores arguments. A script that is directly in `/tmp`, `$TMPDIR` or
+//! `/dev/fd` is identified by the command's first word instead.
+//!
+//! A different program is an error, but different inline code only causes a warning. Nothing is
+//! compared if either command is `true`, or if the record names no program.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -1,4 +1,8 @@
 //! Chooses the time zone of a schedule.
+//!
+//! Debian's cron ignores `CRON_TZ`, so that variable causes a warning if it differs from `TZ` or
+//! the system's zone. cron does not schedule by `TZ` either, so a `TZ` that differs from
+//! `/etc/localtime` causes a warning unless the start is within five minutes of a run.
 
 use std::iter::once_with;
 use std::path::Path;

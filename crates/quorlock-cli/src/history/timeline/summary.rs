@@ -1,4 +1,8 @@
 //! Condenses a job's timeline into the line that `quorlock jobs` shows.
+//!
+//! A job with a schedule is judged only by its scheduled runs, which include an attempt with
+//! `--once` and the ID of the latest run. A backfill of an older run only lowers the number of
+//! missed runs. An abandoned schedule is ignored 35 days after its next run was due.
 
 use std::time::Duration;
 

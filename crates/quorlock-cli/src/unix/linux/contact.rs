@@ -4,6 +4,10 @@
 //! The launcher and the supervisor are not dumpable, which protects their passwords. If `/proc` is
 //! mounted with `hidepid` (systemd's `ProtectProc=`), that also hides them from their own user, so
 //! both channels have a fallback that does not use the supervisor's directory in `/proc`.
+//!
+//! The deadline's fallback is a file in `/dev/shm`, `$TMPDIR`, `$RUNTIME_DIRECTORY` or
+//! `$XDG_RUNTIME_DIR`, which are tried in that order. It is removed when the job finishes, unless
+//! the supervisor is killed with SIGKILL.
 
 use std::fs::{File, Permissions, read, read_link};
 use std::io::{self, Write};
