@@ -68,7 +68,7 @@ async fn pay(
     cents: i64,
     token: FencingToken,
 ) -> Result<(), Box<dyn Error>> {
-    let row = params![invoice, i64::try_from(token.get())?];
+    let row = params![invoice, i64::from(token)];
     let claim = "UPDATE invoices SET state = 'begun', begun = coalesce(begun, unixepoch()),
                  fence = ?2 WHERE id = ?1 AND state <> 'paid' AND fence < ?2";
     if store.execute(claim, row)? == 0 {

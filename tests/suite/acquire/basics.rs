@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use quorlock::{Error, LostReason, NodeErrorKind, Redlock};
 use quorlock_testkit::Cluster;
+use quorlock_testkit::scaled;
 
-use crate::scale::scaled;
 use crate::support::{
     BOUND, Events, MINUTE, TTL, assert_no_residue, builder_for, cluster, eventually, gray_code,
     has, holders, node_name, occupy, owners, patient, pattern, pipes,

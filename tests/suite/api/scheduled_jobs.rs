@@ -4,13 +4,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use quorlock::{Error, Redlock, ScheduledJob};
+use quorlock::{Builder, Error, Redlock, ScheduledJob};
+use quorlock_testkit::ClockJump;
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::support::{MINUTE, pipes};
 
 const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns simulated nodes whose clocks agree with this host's, as a scheduled job requires.
+fn synchronized_pipes(size: usize) -> (Vec<EmbeddedNode>, PipeNet, Builder) {
+    const START_OF_NODE_CLOCKS: Duration = Duration::from_secs(1_700_000_000);
+    let (nodes, net, builder) = pipes(size);
+    let behind = UNIX_EPOCH.elapsed().expect("the clock is set") - START_OF_NODE_CLOCKS;
+    nodes.iter().for_each(|node| node.jump_clock(behind, ClockJump::Forward));
+    (nodes, net, builder)
+}
 
 /// Returns a daily job that was due several hours ago, whenever the test runs.
 fn due_job(redlock: &Redlock, name: &str) -> ScheduledJob {
@@ -40,7 +51,7 @@ async fn a_damaged_record_of_the_latest_run_is_replaced() {
     const KEY: &str = "quorlock:done:a latest ";
     let future = "1;run=2999-01-01,32472144000,32472230400;attempts=9;deaths=9";
     for damage in [&["SET", KEY, "junk"][..], &["SET", KEY, future], &["ZADD", KEY, "1", "x"]] {
-        let (nodes, _net, builder) = pipes(3);
+        let (nodes, _net, builder) = synchronized_pipes(3);
         nodes.iter().for_each(|node| drop(node.run(damage)));
         let job = due_job(&builder.build().unwrap(), "a").max_attempts(1);
         job.run_until(sleep(SECOND), async |_| Ok::<_, Error>(()), |error| panic!("{error}")).await;
@@ -51,7 +62,7 @@ async fn a_damaged_record_of_the_latest_run_is_replaced() {
 
 #[tokio::test(start_paused = true)]
 async fn forgetting_a_job_deletes_its_history_but_not_its_successes() {
-    let (nodes, _net, builder) = pipes(3);
+    let (nodes, _net, builder) = synchronized_pipes(3);
     let redlock = builder.build().unwrap();
     let job = redlock.lock("a").with_history().run_job("1", async { Ok::<_, ()>(()) });
     job.await.unwrap().into_result().unwrap();
@@ -68,10 +79,10 @@ async fn forgetting_a_job_deletes_its_history_but_not_its_successes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_handle_starts_64_jobs_at_a_time_but_runs_any_number() {
-    let (nodes, _net, builder) = pipes(1);
+    let (nodes, net, builder) = synchronized_pipes(1);
     let redlock = builder.build().unwrap();
     redlock.lock("warm-up").run(sleep(SECOND)).await.unwrap();
-    nodes[0].slow(SECOND / 10);
+    net.relay(&nodes[0].name()).slow(SECOND / 10);
     let (_tasks, begun) = start_jobs(&redlock, 65);
     let mut counts = Vec::new();
     for _ in 0..100 {
@@ -83,7 +94,7 @@ async fn a_handle_starts_64_jobs_at_a_time_but_runs_any_number() {
 
 #[tokio::test(start_paused = true)]
 async fn a_handle_queues_for_256_jobs_and_still_takes_over_the_others() {
-    let (nodes, _net, builder) = pipes(1);
+    let (nodes, _net, builder) = synchronized_pipes(1);
     for index in 0..257 {
         nodes[0].run(&["SET", &index.to_string(), "other", "PX", "2000"]);
     }

@@ -14,10 +14,10 @@ use quorlock::{
 };
 use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::scaled;
 use tokio::time::{advance, sleep, sleep_until};
 
 use crate::acquire::command_counts::count;
-use crate::scale::scaled;
 use crate::support::{
     BOUND, Events, MAX_TTL, MINUTE, TTL, cluster, connected, eventually, holders, patient, pipes,
 };

@@ -9,9 +9,9 @@ use quorlock::seam::Clock;
 use quorlock::{Error, Event, Guard, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::proxy::Direction;
+use quorlock_testkit::scaled;
 use tokio::time::{sleep, timeout};
 
-use crate::scale::scaled;
 use crate::support::{Events, MS, pipes};
 
 const TTL: Duration = Duration::from_secs(10);

@@ -246,6 +246,7 @@ impl Supervisor {
             Ok(Err(cause)) => {
                 let why = match (cause, lock.loss_reason.unwrap_or_default()) {
                     (Cause::Lost(_), why) => format!("{why}. {LOSS_ADVICE}"),
+                    (Cause::HeldTooLong, _) => format!(". {LOSS_ADVICE}"),
                     _ => String::new(),
                 };
                 say(format_args!(

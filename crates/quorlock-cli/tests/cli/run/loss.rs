@@ -160,6 +160,9 @@ fn the_command_is_terminated_after_max_hold() {
     let output = Nodes::shared().script("--max-hold 1s long", script).output().unwrap();
     assert_eq!((output.status.code(), &*output.stdout), (Some(124), &b"TERM\n"[..]));
     assert!(String::from_utf8_lossy(&output.stderr).contains("--max-hold"));
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("Check what the command has already done")
+    );
 }
 
 #[test]

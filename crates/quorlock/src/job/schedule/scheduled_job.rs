@@ -306,14 +306,14 @@ impl JobAttempt<'_> {
         };
         // The alternate form includes the causes of an `anyhow::Error`.
         let work = async move { work(run).await.map_err(|error| format!("{error:#}")) };
-        let caught = AssertUnwindSafe(work).catch_unwind().map(|outcome| {
-            let (message, is_panic) = match outcome {
+        let caught = async move {
+            let (message, is_panic) = match AssertUnwindSafe(work).catch_unwind().await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(message)) => (message, false),
                 Err(panic) => (panic_message(&*panic), true),
             };
             Err(Error::JobFailed { resources, run_id, message, is_panic })
-        });
+        };
         self.run(caught).await?.into_result().map(drop)
     }
 }

@@ -240,7 +240,7 @@ async fn the_runs_of_a_long_outage_are_reported_together_up_to_the_limit() {
         let mut job = job(&memory, "* * * * *");
         memory.go_down();
         let outage = async {
-            sleep(minutes * MINUTE - SECOND / 2).await;
+            sleep(minutes * MINUTE).await;
             memory.come_back();
         };
         let ((), (_, last, missed, cause)) = tokio::join!(outage, next_miss(&mut job));

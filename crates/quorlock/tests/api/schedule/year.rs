@@ -13,9 +13,10 @@ use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
+use quorlock::seam::Clock;
 use quorlock::{Error, InMemory, JobRun, LockRequest, MissCause};
-use rand::RngExt;
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -313,7 +314,8 @@ async fn every_run_succeeds_once_or_is_reported() {
     }
     println!("of {hours} runs, {} were missed, and {excused} of those excused", missed.len());
     println!("{:?}", log.seen);
-    assert!(missed.len() < hours as usize / 20, "{} runs were missed", missed.len());
+    // One long outage accounts for five runs, which matters if only a few days are simulated.
+    assert!(missed.len() < 5 + hours as usize / 20, "{} runs were missed", missed.len());
     // The rarest outcomes need more than a month.
     let expected = if hours >= 365 * 24 { 16 } else { scaled(6, 12) };
     assert!(log.seen.len() >= expected, "too few outcomes have occurred: {:?}", log.seen);
