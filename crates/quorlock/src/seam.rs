@@ -34,7 +34,9 @@ pub mod cli {
 
     /// The rule that makes a job succeed once.
     pub mod job {
-        pub use crate::job::claim::{Claim, LOOKUP_INTERVAL, Policy, Stage, Steps, claim};
+        pub use crate::job::claim::{
+            Claim, LOOKUP_INTERVAL, MIN_VALIDITY, Policy, Stage, Steps, claim,
+        };
     }
 
     /// The history of jobs, which the CLI reads and writes.

@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorlock::{Builder, Error, Redlock, ScheduledJob};
-use quorlock_testkit::ClockJump;
-use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, PipeNet};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -79,17 +78,17 @@ async fn forgetting_a_job_deletes_its_history_but_not_its_successes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_handle_starts_64_jobs_at_a_time_but_runs_any_number() {
-    let (nodes, net, builder) = synchronized_pipes(1);
+    let (nodes, _net, builder) = synchronized_pipes(1);
     let redlock = builder.build().unwrap();
     redlock.lock("warm-up").run(sleep(SECOND)).await.unwrap();
-    net.relay(&nodes[0].name()).slow(SECOND / 10);
+    nodes[0].slow(SECOND / 10);
+    let before = nodes[0].commands();
     let (_tasks, begun) = start_jobs(&redlock, 65);
-    let mut counts = Vec::new();
-    for _ in 0..100 {
-        sleep(SECOND / 30).await;
-        counts.push(begun.load(Ordering::Relaxed));
-    }
-    assert!(counts.contains(&64) && counts.ends_with(&[65]), "{counts:?}");
+    sleep(SECOND / 20).await;
+    assert_eq!(nodes[0].commands() - before, 64, "each job begins with one lookup");
+    nodes[0].slow(Duration::ZERO);
+    sleep(SECOND).await;
+    assert_eq!(begun.load(Ordering::Relaxed), 65);
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,7 +100,8 @@ async fn a_handle_queues_for_256_jobs_and_still_takes_over_the_others() {
     let (_tasks, begun) = start_jobs(&builder.build().unwrap(), 258);
     sleep(SECOND / 4).await;
     let queues = nodes[0].keys().into_iter().filter(|key| key.starts_with("quorlock:queue:"));
-    assert_eq!((queues.count(), begun.load(Ordering::Relaxed)), (256, 1));
+    // A queue consists of three keys.
+    assert_eq!((queues.count() / 3, begun.load(Ordering::Relaxed)), (256, 1));
     sleep(2 * SECOND).await;
     assert_eq!(begun.load(Ordering::Relaxed), 258);
 }

@@ -18,7 +18,6 @@ use crate::failure::{Code, Failure, cause_of, describe, with_login_advice};
 use crate::print::say;
 use crate::run::RunArgs;
 use crate::run::program::program_of;
-use crate::run::shutdown::MIN_VALIDITY;
 use crate::unix::lock_info::DeadlinePublisher;
 use crate::unix::signals::boot_time;
 
@@ -82,8 +81,7 @@ pub(crate) async fn acquire_in_time(
     let node_timeout = args.wait_for_nodes();
     let mut lock_timeout = args.wait.limit();
     let lookup_timeout = args.wait_for_nodes.or(lock_timeout);
-    let mut policy =
-        Policy::for_cli(node_timeout.unwrap_or_default(), lookup_timeout, MIN_VALIDITY);
+    let mut policy = Policy::for_cli(node_timeout.unwrap_or_default(), lookup_timeout);
     if node_timeout.is_none() && !args.wait.no_wait {
         return acquire_unless_done(redlock, args, lock_timeout, &mut policy).await;
     }

@@ -14,8 +14,6 @@ const LAUNCHER_MARGIN: Duration = Duration::from_millis(10);
 const KILL_MARGIN: Duration = Duration::from_millis(20);
 /// The extra margin per process. An idle host can kill 20 processes in this time.
 const KILL_TIME_PER_PROCESS: Duration = Duration::from_millis(1);
-/// The shortest validity that leaves enough time to start and terminate a command.
-pub(crate) const MIN_VALIDITY: Duration = Duration::from_millis(200);
 
 /// The last sentence of every message about a command that was terminated because of a lost lock.
 pub(crate) const LOSS_ADVICE: &str = "Check what the command has already done before you retry";
@@ -221,6 +219,8 @@ pub(crate) fn time_to_kill(processes: usize) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use quorlock::seam::cli::job::MIN_VALIDITY;
+
     use super::*;
 
     const NOW: Duration = Duration::from_secs(100);

@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use quorlock::LostReason;
+use quorlock::seam::cli::job::MIN_VALIDITY;
 use rustix::process::{Pid, Signal};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
@@ -16,7 +17,7 @@ use crate::run::command::Children;
 use crate::run::link::{Notice, Report};
 use crate::run::listener::{Listener, Relay, SignalEvent};
 use crate::run::lock::Lock;
-use crate::run::shutdown::{Cause, MIN_VALIDITY, ShutdownState, Step};
+use crate::run::shutdown::{Cause, ShutdownState, Step};
 use crate::unix::close_stdin_and_stdout;
 use crate::unix::signals::boot_time;
 use crate::unix::system::Alarm;

@@ -61,7 +61,7 @@ impl Job {
         match self.caller {
             Caller::RunJob => None,
             Caller::Scheduler => Some(Policy::for_scheduler()),
-            Caller::Cli => Some(Policy::for_cli(2 * self.wait, Some(self.wait), MS)),
+            Caller::Cli => Some(Policy::for_cli(2 * self.wait, Some(self.wait))),
         }
     }
 }

@@ -14,6 +14,8 @@ use crate::lock::guard::Guard;
 use crate::quorum::settings::NO_QUORUM_LIMIT;
 use crate::runtime::clock::{Clock, saturating_add, sleep};
 
+/// The shortest validity that leaves the CLI enough time to start and terminate a command.
+pub const MIN_VALIDITY: Duration = Duration::from_millis(200);
 /// The delay between lookups that fail although the lock is held.
 pub const LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of such failures after which they are reported.
@@ -110,10 +112,9 @@ impl Policy {
     /// Returns the CLI's policy.
     ///
     /// Lookups are repeated for up to `node_timeout`, or for `wait` if the nodes keep renewing the
-    /// lock. A lock that is granted for less than `min_validity` is not worth any further request.
-    pub fn for_cli(node_timeout: Duration, wait: Option<Duration>, min_validity: Duration) -> Self {
-        let lookups =
-            LookupRetries { node_timeout, wait, min_validity, ..LookupRetries::default() };
+    /// lock. A lock that is granted for less than [`MIN_VALIDITY`] is not worth any further request.
+    pub fn for_cli(node_timeout: Duration, wait: Option<Duration>) -> Self {
+        let lookups = LookupRetries { node_timeout, wait, ..LookupRetries::default() };
         Self {
             needs_first_lookup: false,
             reacquisitions: 0,
@@ -181,7 +182,7 @@ async fn check_under_lock<S: Steps>(
 ) -> Result<Option<Claim<S::Skip>>, Error> {
     let validity = guard.valid_for();
     let first_deadline = saturating_add(clock.now(), validity);
-    let mut retries = policy.lookups.as_mut().filter(|it| validity >= it.min_validity);
+    let mut retries = policy.lookups.as_mut().filter(|_| validity >= MIN_VALIDITY);
     let mut is_last_try = retries.as_ref().is_some_and(|it| it.have_outlasted_wait());
     loop {
         let started = clock.now();
@@ -229,7 +230,6 @@ async fn check_under_lock<S: Steps>(
 struct LookupRetries {
     node_timeout: Duration,
     wait: Option<Duration>,
-    min_validity: Duration,
     failures: u32,
     spent: Duration,
     has_given_up: bool,

@@ -33,6 +33,8 @@ use crate::runtime::clock::{Clock, sleep};
 const DEFAULT_ZONE: &str = "UTC";
 /// How often a job tries its lock while the handle cannot queue for any more locks.
 const OVERFLOW_INTERVAL: Duration = Duration::from_secs(30);
+/// How many earlier runs a job looks up together. After an outage, every job may have a hundred.
+const RUNS_PER_LOOKUP: usize = 16;
 const SHARING_ADVICE: &str = "If you have changed the schedule, no action is needed. If these are two jobs, give each its own lock name";
 
 /// The state behind a [`ScheduledJob`](crate::ScheduledJob).
@@ -155,6 +157,7 @@ impl Replica {
         }
         // A holder may still complete the run.
         if self.standby.has_run_to_report(run, self.now()) && self.holder().await?.is_none() {
+            clock_check::check(&self.redlock.client).await?;
             self.report_earlier_runs(run).await?;
         }
         Ok(())
@@ -284,11 +287,11 @@ impl Replica {
 
     /// Ends a wait for the lock, and reports the runs that its holder has had enough time for.
     async fn report_overdue_runs(&mut self, latest: &Run) -> Result<(), Error> {
-        let mut cause = MissCause::NotWaiting;
-        if let Some(holder) = self.holder().await? {
-            cause = MissCause::Held(Box::new(holder));
-            self.standby.note_cause(latest, cause.clone());
-        }
+        let Some(holder) = self.holder().await? else {
+            return self.report_earlier_runs(latest).await;
+        };
+        let cause = MissCause::Held(Box::new(holder));
+        self.standby.note_cause(latest, cause.clone());
         let now = self.now();
         let mut earlier = self.standby.earlier_runs(&self.schedule, latest, now);
         earlier.retain(|run| self.standby.report_at(run) <= now.wall);
@@ -302,7 +305,10 @@ impl Replica {
         latest: &Run,
         default_cause: MissCause,
     ) -> Result<(), Error> {
-        let outcomes = try_join_all(runs.iter().map(|run| self.has_succeeded(run))).await?;
+        let mut outcomes = Vec::new();
+        for batch in runs.chunks(RUNS_PER_LOOKUP) {
+            outcomes.extend(try_join_all(batch.iter().map(|run| self.has_succeeded(run))).await?);
+        }
         let mut missed = Vec::new();
         for (run, has_succeeded) in runs.iter().zip(outcomes) {
             self.standby.settle_earlier(run, latest);
