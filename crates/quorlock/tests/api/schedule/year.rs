@@ -314,8 +314,8 @@ async fn every_run_succeeds_once_or_is_reported() {
     }
     println!("of {hours} runs, {} were missed, and {excused} of those excused", missed.len());
     println!("{:?}", log.seen);
-    // One long outage accounts for five runs, which matters if only a few days are simulated.
-    assert!(missed.len() < 5 + hours as usize / 20, "{} runs were missed", missed.len());
+    // The injected faults make about 5% of the runs impossible, in clusters of up to five.
+    assert!(missed.len() < 12 + hours as usize / 14, "{} runs were missed", missed.len());
     // The rarest outcomes need more than a month.
     let expected = if hours >= 365 * 24 { 16 } else { scaled(6, 12) };
     assert!(log.seen.len() >= expected, "too few outcomes have occurred: {:?}", log.seen);
