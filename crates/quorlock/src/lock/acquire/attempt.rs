@@ -93,7 +93,7 @@ fn on_success(
 
 /// Runs another round by `end` if the nodes that failed may be able to grant the lock now.
 /// Otherwise returns `failure`.
-pub(crate) async fn repeat(
+async fn repeat(
     client: &Client,
     params: &LockParams,
     end: Instant,

@@ -117,12 +117,8 @@ pub(crate) async fn lock_or_give_up(
     {
         drop(chosen);
         if !may_wait() {
-            return Err(acquire_error(
-                client,
-                params,
-                AcquireFailure::UNKNOWN_HOLDER,
-                Duration::ZERO,
-            ));
+            let failure = AcquireFailure::UNKNOWN_HOLDER;
+            return Err(acquire_error(client, params, failure, Duration::ZERO));
         }
         return Box::pin(wait_and_retry(client, params, limit, round_trip, None)).await;
     }
