@@ -276,7 +276,7 @@ impl Builder {
     /// Sets a human-readable label for this client, such as `worker-7`.
     ///
     /// The label identifies the holder of a lock in [`Redlock::holders`] and in the
-    /// [`Error::Held`](crate::Error::Held) errors of other clients. It does not have to be unique,
+    /// [`Error::Held`] errors of other clients. It does not have to be unique,
     /// since [`Redlock::id`] distinguishes clients with the same label.
     ///
     /// **Do not put secrets in the label.** It is stored in the value of each lock key, where every
@@ -304,7 +304,7 @@ impl Builder {
     ///
     /// This detects two programs that accidentally use the same job name. If one of them finds a
     /// record that the other wrote, it fails with
-    /// [`Error::OtherProgram`](crate::Error::OtherProgram) instead of silently skipping its job.
+    /// [`Error::OtherProgram`] instead of silently skipping its job.
     /// Use the same program name on every host.
     ///
     /// Defaults to no name, which is the same as an empty string and disables the check. The name
