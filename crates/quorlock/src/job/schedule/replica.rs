@@ -163,7 +163,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Claims `run`. Returns `None` if it has succeeded, is over, or must wait.
+    /// Claims `run`. Returns `None` if it has succeeded, has been superseded, or must wait.
     async fn try_run(&mut self, client: &Client, run: &Run) -> Result<Option<Started>, Error> {
         let request = RunRequest::new(self.options.clone(), run.id.clone(), JobKind::Lock)?;
         let redlock = self.redlock.clone();
@@ -346,7 +346,7 @@ impl Replica {
         }
     }
 
-    /// Returns when to stop waiting for the lock: when `run` is over, or an earlier run must be reported.
+    /// Returns when to stop waiting for the lock: when the next run is due, or an earlier one must be reported.
     fn end_of_wait(&self, run: &Run) -> Timestamp {
         let earlier = self.standby.earlier_runs(&self.schedule, run, self.now());
         earlier.iter().map(|it| self.standby.report_at(it)).fold(run.next, Timestamp::min)

@@ -69,7 +69,7 @@ pub(super) struct Standby {
 #[derive(Debug)]
 struct Failures {
     due: Timestamp,
-    /// The number of its own attempts.
+    /// The number of attempts by this replica.
     count: u32,
     /// The number of attempts by all replicas when the delay began.
     attempts: u32,
