@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
-use futures::FutureExt;
+use futures::{FutureExt, TryFutureExt};
 
 use crate::error::{Error, LostReason};
 use crate::handle::request::LockRequest;
@@ -306,16 +306,26 @@ impl JobAttempt<'_> {
         };
         // The alternate form includes the causes of an `anyhow::Error`.
         let work = async move { work(run).await.map_err(|error| format!("{error:#}")) };
-        let caught = async move {
-            let (message, is_panic) = match AssertUnwindSafe(work).catch_unwind().await {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(message)) => (message, false),
-                Err(panic) => (panic_message(&*panic), true),
-            };
-            Err(Error::JobFailed { resources, run_id, message, is_panic })
+        let failure = |message, is_panic| Error::JobFailed {
+            resources: resources.clone(),
+            run_id: run_id.clone(),
+            message,
+            is_panic,
         };
-        self.run(caught).await?.into_result().map(drop)
+        let caught = async move {
+            let output = catch_panic(work).await.map_err(|message| failure(message, true))?;
+            output.map_err(|message| failure(message, false))
+        };
+        // A destructor can panic too, when the work is canceled.
+        let outcome = catch_panic(self.run(caught)).await;
+        let outcome = outcome.map_err(|message| failure(message, true))?;
+        outcome?.into_result().map(drop)
     }
+}
+
+/// Returns the future's output, or the message of its panic.
+fn catch_panic<F: Future>(future: F) -> impl Future<Output = Result<F::Output, String>> {
+    AssertUnwindSafe(future).catch_unwind().map_err(|panic| panic_message(&*panic))
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> String {

@@ -55,6 +55,27 @@ async fn errors_panics_and_losses_are_reported_and_retried_with_new_tokens() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_panic_in_a_destructor_of_canceled_work_is_reported_and_retried() {
+    struct Transaction;
+    impl Drop for Transaction {
+        fn drop(&mut self) {
+            panic!("not committed");
+        }
+    }
+    let memory = memory_at("02-01T02:00");
+    let job = memory.redlock().lock("a").max_hold(MINUTE).schedule("02:00").unwrap();
+    let work = async |_| {
+        let _transaction = Transaction;
+        pending().await
+    };
+    let mut errors = errors_of(job.max_attempts(2), HOUR, work).await;
+    assert!(matches!(errors.pop(), Some(Error::Missed { .. })));
+    let expected = ["`a` panicked for `2027-02-01`: not committed"; 2];
+    assert_eq!(errors.iter().map(Error::to_string).collect::<Vec<_>>(), expected);
+    assert!(memory.redlock().try_lock("a").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_spawned_job_finishes_its_work_before_it_stops() {
     async fn report(_pool: &str, _run_id: &str) -> Result<(), Box<dyn std::error::Error>> {
         sleep(MINUTE).await;
