@@ -4,10 +4,10 @@
 //! The example file in `docs/command.md` must be valid and list every setting.
 
 use std::collections::BTreeSet;
-use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
 use quorlock_testkit::{manual_page, skip};
+use tokio::net::TcpSocket;
 
 /// The pages with `console` blocks, in the order in which they build on each other.
 fn tutorial() -> String {
@@ -71,17 +71,32 @@ fn an_ellipsis_matches_any_text() {
     }
 }
 
+/// Binds a free port without listening on it, so that the system assigns it to no other test.
+fn reserve_port() -> TcpSocket {
+    let socket = TcpSocket::new_v4().expect("a socket should be available");
+    socket.set_reuseaddr(true).expect("the option should be supported");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("a port should be free");
+    socket
+}
+
 #[test]
 fn the_tutorial_commands_print_the_documented_output() {
     if Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().is_err() {
         skip("the tutorial needs redis-server to be installed");
         return;
     }
-    // Bind all three ports before releasing any, so that they are distinct.
-    let free = PORTS.map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
-    let free = free.map(|listener| listener.local_addr().unwrap().port().to_string());
-    let page =
-        PORTS.iter().zip(&free).fold(tutorial(), |text, (port, free)| text.replace(port, free));
+    let sockets = PORTS.map(|_| reserve_port());
+    let free = sockets.each_ref().map(|socket| socket.local_addr().unwrap().port().to_string());
+    // Only Linux lets a server listen on a port that is reserved in this way.
+    let _reserved = cfg!(target_os = "linux").then_some(sockets);
+    // Mark the ports first, because a free port such as 37002 contains one of the tutorial's.
+    let mut page = tutorial();
+    for port in PORTS {
+        page = page.replace(port, &format!("<{port}>"));
+    }
+    for (port, free) in PORTS.iter().zip(&free) {
+        page = page.replace(&format!("<{port}>"), free);
+    }
     // Move the example's time to this hour, because a start just before it would sleep.
     let page = page.replace("\"0 2 ", &jiff::Timestamp::now().strftime("\"0 %H ").to_string());
     let steps = steps(&page);
