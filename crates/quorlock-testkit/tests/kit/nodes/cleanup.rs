@@ -4,16 +4,22 @@
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
 
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
 use quorlock_testkit::{Backend, Cluster, skip};
+use tokio::time::{Instant, sleep};
 
-use super::{TestResult, backends, responds, until};
+use super::{TestResult, backends, responds};
 
 const HELPER: &str = "nodes::cleanup::helper_with_two_nodes";
 const ROLE: &str = "QUORLOCK_TESTKIT_HELPER";
 pub(crate) const STARTED: &str = "helper has nodes at ";
+/// The reaper makes three passes, and shares the container engine with the other tests.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Each poll runs two commands on that engine, so frequent polls would delay the reaper.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The entry point of the child process that the other tests start. It does nothing when run as a
 /// normal test.
@@ -112,8 +118,15 @@ fn kill(pid: u32, with: Signal) {
 }
 
 async fn wait_for_cleanup(helper: &Helper, backend: Backend) {
-    until("the helper has been cleaned up", async || helper.residue(backend).await.is_empty())
-        .await;
+    let deadline = Instant::now() + CLEANUP_TIMEOUT;
+    loop {
+        let left = helper.residue(backend).await;
+        if left.is_empty() {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{backend}: the helper has left {left:?}");
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 async fn real_backends() -> Result<Vec<Backend>, quorlock_testkit::Error> {
