@@ -67,6 +67,8 @@ pub enum Exemption {
     NoQueue,
     /// A call overtook a waiter, because an earlier call could not reach a quorum of free nodes.
     PartialView,
+    /// A waiting reader exceeded its time bound by the rounds that find out why it was denied.
+    DenialExplained,
 }
 
 impl Exemption {
@@ -86,6 +88,7 @@ impl Exemption {
         Self::PausedCall,
         Self::PermanentError,
         Self::LongQuarantine,
+        Self::DenialExplained,
         Self::JobLostItsLock,
         Self::JobCanceled,
         Self::RecordsLost,
@@ -120,6 +123,7 @@ impl Exemption {
             Self::PausedCall => "G7: slow call in a paused process",
             Self::PermanentError => "G7: wait ended by a permanent error",
             Self::LongQuarantine => "G7: wait ended by a long quarantine",
+            Self::DenialExplained => "G7: a reader asked why it was denied",
             Self::JobLostItsLock => "G9: no record before the lock was lost",
             Self::JobCanceled => "G9: no record before a cancellation",
             Self::RecordsLost => "G9: records lost before the release",

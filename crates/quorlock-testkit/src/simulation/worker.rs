@@ -111,8 +111,20 @@ impl Worker {
                 Call::TryLock => connecting + limit * 2,
                 Call::Lock(wait) => wait.max(limit) + limit,
             };
-        let result = self.call("acquire", bound, op.cancel, request(&self.redlock, op)).await;
+        // Two attempts can end after the wait timeout, and each denial is followed by two queries.
+        // `bound` covers three of these six rounds, which is enough unless all of them are slow.
+        let explaining = match (op.kind, op.call) {
+            (LockKind::Read, Call::Lock(_)) => limit * 3,
+            _ => Duration::ZERO,
+        };
+        let paused = self.process.paused_for();
+        let request = request(&self.redlock, op);
+        let result = self.call("acquire", bound + explaining, op.cancel, request).await;
         let ret = self.record.now();
+        let paused = self.process.paused_for().saturating_sub(paused);
+        if !explaining.is_zero() && ret - inv > bound + SLACK + paused {
+            self.counters.count_exemption(Exemption::DenialExplained);
+        }
         self.check_acquire(op, result.as_ref(), ret - inv);
         if let Some(Err(error)) = &result
             && has_discarded_grant(error)

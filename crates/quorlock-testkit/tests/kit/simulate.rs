@@ -67,6 +67,19 @@ fn seeds_that_once_raised_a_false_alarm_pass() {
 }
 
 #[test]
+fn a_reader_whose_round_trips_nearly_time_out_uses_a_counted_exemption() {
+    let output = simulate(
+        "--seed 13409 --nodes 5 --clients 4 --workers 2 --resources 1 --deals 8 \
+         --faults partition,cancel --beyond-assumptions",
+    );
+    let printed = stdout(&output);
+    assert!(output.status.success(), "{printed}");
+    let name = Exemption::DenialExplained.name();
+    let count = printed.lines().find_map(|line| line.strip_prefix(name));
+    assert_eq!(count.map(str::trim), Some("1"), "{printed}");
+}
+
+#[test]
 fn the_depth_option_is_accepted_and_ignored() {
     let digest = |depth| {
         let output = simulate(&format!("{} {depth}", scaled(SMALL_RUN, "--seeds 0..2")));
