@@ -67,7 +67,7 @@ pub enum Exemption {
     NoQueue,
     /// A call overtook a waiter, because an earlier call could not reach a quorum of free nodes.
     PartialView,
-    /// A waiting reader exceeded its time bound by the rounds that find out why it was denied.
+    /// A reader returned `Held` late, because of the rounds that find out why it was denied.
     DenialExplained,
 }
 

@@ -101,7 +101,7 @@ impl Worker {
         // Clients that request the lock at the same time first resolve the split vote. A reader
         // only makes one final attempt.
         let split_vote = if op.kind == LockKind::Read { limit * 2 } else { SPLIT_VOTE_TIMEOUT };
-        let bound = certifying
+        let mut bound = certifying
             + split_vote
             + match op.call {
                 // A second round checks whether an unrelated, non-lock key is in the way.
@@ -111,20 +111,17 @@ impl Worker {
                 Call::TryLock => connecting + limit * 2,
                 Call::Lock(wait) => wait.max(limit) + limit,
             };
+        let (result, timing) = self.timed(op.cancel, request(&self.redlock, op)).await;
+        let ret = self.record.now();
         // Two attempts can end after the wait timeout, and each denial is followed by two queries.
         // `bound` covers three of these six rounds, which is enough unless all of them are slow.
-        let explaining = match (op.kind, op.call) {
-            (LockKind::Read, Call::Lock(_)) => limit * 3,
-            _ => Duration::ZERO,
-        };
-        let paused = self.process.paused_for();
-        let request = request(&self.redlock, op);
-        let result = self.call("acquire", bound + explaining, op.cancel, request).await;
-        let ret = self.record.now();
-        let paused = self.process.paused_for().saturating_sub(paused);
-        if !explaining.is_zero() && ret - inv > bound + SLACK + paused {
+        let is_denied_reader =
+            op.kind == LockKind::Read && matches!(result, Some(Err(Error::Held { .. })));
+        if is_denied_reader && timing.took > bound + SLACK {
             self.counters.count_exemption(Exemption::DenialExplained);
+            bound += limit * 3;
         }
+        self.check_timing("acquire", timing, bound);
         self.check_acquire(op, result.as_ref(), ret - inv);
         if let Some(Err(error)) = &result
             && has_discarded_grant(error)
@@ -303,6 +300,17 @@ impl Worker {
         cancel: Option<Duration>,
         future: impl Future<Output = T>,
     ) -> Option<T> {
+        let (output, timing) = self.timed(cancel, future).await;
+        self.check_timing(call, timing, bound);
+        output
+    }
+
+    /// Runs a call and measures it. The output is `None` if the call was dropped after `cancel`.
+    async fn timed<T>(
+        &self,
+        cancel: Option<Duration>,
+        future: impl Future<Output = T>,
+    ) -> (Option<T>, Timing) {
         let _in_flight = self.counters.operation(self.client);
         let (at, paused) = (self.record.now(), self.process.paused_for());
         let mut future = pin!(future);
@@ -319,6 +327,12 @@ impl Worker {
         };
         let paused = self.process.paused_for().saturating_sub(paused);
         let took = (self.record.now() - at).saturating_sub(paused);
+        (output, Timing { at, took, paused })
+    }
+
+    /// Reports a call that took longer than `bound`.
+    fn check_timing(&self, call: &str, timing: Timing, bound: Duration) {
+        let Timing { at, took, paused } = timing;
         let bound = bound + SLACK;
         if took > bound {
             let text = format!("{call} by {} at {at:?} took {took:?} (limit {bound:?})", self.name);
@@ -327,8 +341,17 @@ impl Worker {
         } else if took + paused > bound {
             self.counters.count_exemption(Exemption::PausedCall);
         }
-        output
     }
+}
+
+/// When a call began, and how long it lasted.
+#[derive(Clone, Copy)]
+struct Timing {
+    at: Duration,
+    /// The duration of the call, excluding `paused`.
+    took: Duration,
+    /// How long the process was paused during the call.
+    paused: Duration,
 }
 
 /// Returns the documented default request timeout for `ttl`.
