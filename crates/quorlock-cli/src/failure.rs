@@ -154,8 +154,9 @@ pub(crate) fn describe(error: &Error) -> String {
 }
 
 /// Replaces the library's advice that locks are renewed automatically, which is not true of `hold`.
-const TTL_ADVICE: &str = "Use a shorter TTL. The work can outlast it, because `quorlock run` \
-     renews its own lock, and `quorlock extend` renews a lock from `quorlock hold`";
+const TTL_ADVICE: &str = "Lower `--ttl` or the `ttl` setting. The work can outlast the TTL, \
+     because `quorlock run` renews its own lock, and `quorlock extend` renews a lock from \
+     `quorlock hold`";
 
 /// Returns the message for invalid input, in terms of the CLI's options and settings.
 pub(crate) fn describe_input(error: &InvalidInput) -> String {

@@ -289,6 +289,7 @@ fn an_error_names_the_line_and_what_was_expected() {
         ("zzz = 1", "`zzz`: unknown setting; expected one of: nodes, "),
         ("[redis]", "`redis`: unsupported type of value; all settings must be at the top level"),
         ("ttl = '2m'", "`ttl`: a TTL of 120s exceeds `max_ttl`, which is 60s"),
+        ("ttl = '2m'", "Lower `--ttl` or the `ttl` setting"),
         ("ttl = '2m'", "`quorlock extend` renews a lock from `quorlock hold`"),
         ("max_ttl = '5s'", "`max_ttl`: a TTL of 10s exceeds `max_ttl`, which is 5s"),
         ("max_ttl = '1000 days'", "`max_ttl`: "),
