@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::fmt;
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
@@ -167,7 +167,7 @@ impl ScheduledJob {
             };
             let outcome = match next {
                 // Boxed to keep a waiting job small.
-                Ok(attempt) => Box::pin(attempt.run_catching(work.clone())).await,
+                Ok(attempt) => Box::pin(attempt.run_catching(work.clone(), &mut on_error)).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = outcome {
@@ -279,6 +279,11 @@ impl JobAttempt<'_> {
     ) -> Result<JobOutcome<T, E>, Error> {
         self.report.start().await;
         let output = self.running.work(&self.guard, work).await?;
+        self.finish(output).await
+    }
+
+    /// Records the output of the work, and releases the lock.
+    async fn finish<T, E>(self, output: Result<T, E>) -> Result<JobOutcome<T, E>, Error> {
         let Self { running, guard, mut report } = self;
         // Do this before waiting for the nodes, because the future may be dropped meanwhile.
         report.has_succeeded = output.is_ok() && guard.is_valid();
@@ -289,9 +294,13 @@ impl JobAttempt<'_> {
     }
 
     /// Runs the work of `run_until`, and turns its error or panic into [`Error::JobFailed`].
+    ///
+    /// If canceled work panics in a destructor, this passes the panic to `on_error` and returns the
+    /// reason for the cancellation.
     async fn run_catching<F, E: fmt::Display>(
-        self,
+        mut self,
         work: impl FnOnce(JobRun) -> F,
+        on_error: impl FnOnce(Error),
     ) -> Result<(), Error>
     where
         F: Future<Output = Result<(), E>>,
@@ -312,14 +321,25 @@ impl JobAttempt<'_> {
             message,
             is_panic,
         };
-        let caught = async move {
+        let mut caught = Box::pin(async move {
             let output = catch_panic(work).await.map_err(|message| failure(message, true))?;
             output.map_err(|message| failure(message, false))
+        });
+        self.report.start().await;
+        let output = self.running.work(&self.guard, &mut caught).await;
+        let dropped = catch_unwind(AssertUnwindSafe(|| drop(caught)));
+        let output = match output {
+            Ok(output) => output,
+            Err(lost) => {
+                // End the attempt first, because `on_error` may be slow.
+                drop(self);
+                if let Err(panic) = dropped {
+                    on_error(failure(panic_message(&*panic), true));
+                }
+                return Err(lost);
+            }
         };
-        // A destructor can panic too, when the work is canceled.
-        let outcome = catch_panic(self.run(caught)).await;
-        let outcome = outcome.map_err(|message| failure(message, true))?;
-        outcome?.into_result().map(drop)
+        self.finish(output).await?.into_result().map(drop)
     }
 }
 

@@ -54,24 +54,39 @@ async fn errors_panics_and_losses_are_reported_and_retried_with_new_tokens() {
     assert!(memory.redlock().try_lock("a").await.unwrap().is_some());
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_panic_in_a_destructor_of_canceled_work_is_reported_and_retried() {
+/// Never finishes, and panics when it is canceled.
+async fn panic_when_canceled(_: JobRun) -> Result<(), &'static str> {
     struct Transaction;
     impl Drop for Transaction {
         fn drop(&mut self) {
             panic!("not committed");
         }
     }
+    let _transaction = Transaction;
+    pending().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_in_a_destructor_of_canceled_work_is_not_a_death() {
+    let memory = memory_at("02-01T02:00");
+    for _ in 0..4 {
+        let job = memory.redlock().lock("a").max_hold(MINUTE).schedule("02:00").unwrap();
+        let errors = errors_of(job, SECOND, panic_when_canceled).await;
+        assert!(!errors.is_empty(), "each replica takes over within a second");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_in_a_destructor_of_canceled_work_is_reported_and_retried() {
     let memory = memory_at("02-01T02:00");
     let job = memory.redlock().lock("a").max_hold(MINUTE).schedule("02:00").unwrap();
-    let work = async |_| {
-        let _transaction = Transaction;
-        pending().await
-    };
-    let mut errors = errors_of(job.max_attempts(2), HOUR, work).await;
+    let mut errors = errors_of(job.max_attempts(2), HOUR, panic_when_canceled).await;
     assert!(matches!(errors.pop(), Some(Error::Missed { .. })));
-    let expected = ["`a` panicked for `2027-02-01`: not committed"; 2];
-    assert_eq!(errors.iter().map(Error::to_string).collect::<Vec<_>>(), expected);
+    assert_eq!(errors.len(), 4, "{errors:?}");
+    for attempt in errors.chunks(2) {
+        assert_eq!(attempt[0].to_string(), "`a` panicked for `2027-02-01`: not committed");
+        assert!(matches!(attempt[1], Error::Lost { .. }), "{attempt:?}");
+    }
     assert!(memory.redlock().try_lock("a").await.unwrap().is_some());
 }
 
