@@ -1,17 +1,24 @@
 //! Tests scheduled jobs on nodes: damaged records, retired jobs, and many jobs that are due together.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures::future::BoxFuture;
+use quorlock::seam::{Abort, Connector, Server, Wire};
 use quorlock::{Builder, Error, Redlock, ScheduledJob};
 use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, PipeNet};
+use quorlock_testkit::{Backend, skip};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::support::{MINUTE, pipes};
+use crate::support::{MAX_TTL, MINUTE, TTL, pipes, plaintext_cluster, redlock_as, set_user};
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The key of the record of job `a`'s latest run.
+const KEY: &str = "quorlock:done:a latest ";
 
 /// Returns simulated nodes whose clocks agree with this host's, as a scheduled job requires.
 fn synchronized_pipes(size: usize) -> (Vec<EmbeddedNode>, PipeNet, Builder) {
@@ -47,7 +54,6 @@ fn start_jobs(redlock: &Redlock, count: usize) -> (JoinSet<()>, Arc<AtomicUsize>
 
 #[tokio::test(start_paused = true)]
 async fn a_damaged_record_of_the_latest_run_is_replaced() {
-    const KEY: &str = "quorlock:done:a latest ";
     let future = "1;run=2999-01-01,32472144000,32472230400;attempts=9;deaths=9";
     for damage in [&["SET", KEY, "junk"][..], &["SET", KEY, future], &["ZADD", KEY, "1", "x"]] {
         let (nodes, _net, builder) = synchronized_pipes(3);
@@ -57,6 +63,92 @@ async fn a_damaged_record_of_the_latest_run_is_replaced() {
         let record = nodes[0].run(&["GET", KEY]);
         assert!(record.text().unwrap().contains(";attempts=1;deaths=0;success="), "{record:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_record_of_the_latest_run_is_replaced_while_a_node_is_down() {
+    let (nodes, _net, builder) = synchronized_pipes(3);
+    nodes.iter().for_each(|node| drop(node.run(&["ZADD", KEY, "1", "x"])));
+    nodes[2].crash();
+    let job = due_job(&builder.build().unwrap(), "a");
+    job.run_until(sleep(MINUTE), async |_| Ok::<_, Error>(()), |error| panic!("{error}")).await;
+    assert!(nodes[0].run(&["GET", KEY]).text().unwrap().contains(";success="));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_oversized_record_of_the_latest_run_is_replaced() {
+    // These exceed the limits for a line and for a reply.
+    for junk in ["x".repeat(1 << 17), format!("{:999}\r\n", "x").repeat(5_000)] {
+        let (nodes, _net, builder) = synchronized_pipes(1);
+        nodes[0].run(&["SET", KEY, &junk]);
+        let job = due_job(&builder.build().unwrap(), "a");
+        job.run_until(sleep(MINUTE), async |_| Ok::<_, Error>(()), drop).await;
+        assert!(nodes[0].run(&["GET", KEY]).text().unwrap().contains(";success="));
+    }
+}
+
+#[tokio::test]
+async fn a_job_runs_if_its_user_may_not_read_the_record_of_the_latest_run() {
+    let cluster = plaintext_cluster(1).await;
+    if cluster.backend() == Backend::Embedded {
+        return skip("this test needs real servers");
+    }
+    set_user(&cluster, "app", &["+@all", "~a", "~quorlock:[^d]*", "~quorlock:done:a?2*"]).await;
+    let mut job = due_job(&redlock_as(&cluster, "app"), "a");
+    let outcome = job.next().await.unwrap().run(async { Ok::<_, ()>(7) }).await.unwrap();
+    assert_eq!(outcome.into_result(), Ok(Some(7)));
+}
+
+/// A network that delays each command on [`KEY`] by slightly more than a second.
+#[derive(Debug)]
+struct SlowRecord(PipeNet);
+
+impl Connector for SlowRecord {
+    fn connect(
+        &self,
+        server: Server,
+        abort: Abort,
+    ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
+        let connecting = Connector::connect(&self.0, server, abort);
+        Box::pin(async move {
+            let (mut from_node, mut to_node) = tokio::io::split(connecting.await?);
+            let mut buffer = vec![0; 1 << 16];
+            let (client, relay) = tokio::io::duplex(buffer.len());
+            let (mut from_client, mut to_client) = tokio::io::split(relay);
+            tokio::spawn(async move { tokio::io::copy(&mut from_node, &mut to_client).await });
+            tokio::spawn(async move {
+                while let length @ 1.. = from_client.read(&mut buffer).await? {
+                    for line in buffer[..length].split_inclusive(|byte| *byte == b'\n') {
+                        if line.starts_with(KEY.as_bytes()) {
+                            sleep(SECOND + SECOND / 10).await;
+                        }
+                        to_node.write_all(line).await?;
+                    }
+                }
+                io::Result::Ok(())
+            });
+            Ok(Box::new(client) as Box<dyn Wire>)
+        })
+    }
+
+    fn next_seed(&self) -> Option<u64> {
+        self.0.next_seed()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_of_the_latest_run_is_reported_and_allows_no_extra_attempt() {
+    let (nodes, net, builder) = synchronized_pipes(3);
+    let slow = Redlock::builder(nodes.iter().map(EmbeddedNode::url)).ttl(TTL).max_ttl(MAX_TTL);
+    let slow = slow.time_limit(SECOND).connector(Arc::new(SlowRecord(net)));
+    let [first, second] = [builder, slow].map(|it| due_job(&it.build().unwrap(), "a"));
+    first.run_until(sleep(SECOND), async |_| Err("failed"), drop).await;
+
+    let mut errors = Vec::new();
+    let work = async |_| Err("an extra attempt");
+    second.max_attempts(1).run_until(sleep(MINUTE), work, |error| errors.push(error)).await;
+    assert!(!errors.is_empty());
+    assert!(errors.iter().all(|error| matches!(error, Error::NoQuorum { .. })), "{errors:?}");
 }
 
 #[tokio::test(start_paused = true)]

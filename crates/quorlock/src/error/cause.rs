@@ -68,6 +68,8 @@ pub enum Cause {
     PrimaryDown,
     /// A key has another type than the command needs.
     WrongType,
+    /// The client has closed the connection, because a reply exceeded its size limits.
+    ReplyTooLong,
     /// Another program has written to a lock's fencing counter.
     InvalidFenceCounter,
     /// The server does not know the command.

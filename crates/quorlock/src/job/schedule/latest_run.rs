@@ -10,7 +10,8 @@
 //! | `deaths` | How many of them in a row have not ended, including one that is still running |
 //! | `success` | The latest run that has succeeded, if any, in the same form as `run` |
 //!
-//! The record is advisory. A job runs without it, and only a completion record proves a success.
+//! The record is advisory. A job runs if it is missing or unusable, and only a completion record proves
+//! a success.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,7 @@ use crate::job::schedule::runs::Run;
 use crate::quorum::Nodes;
 use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
+
 /// Takes the place of the run ID in the key. No run ID ends with a space. The key shares the prefix of
 /// completion records, because an existing ACL may allow no other.
 const KEY_SUFFIX: &str = "latest ";
@@ -124,6 +126,14 @@ fn parse_run(text: &str, now: Timestamp) -> Option<Run> {
     (has_valid_id && is_due).then_some(run)
 }
 
+/// Returns whether the key is damaged or forbidden, so that a retry would not help.
+fn is_unusable_key(error: &NodeError) -> bool {
+    matches!(
+        error.failure().cause(),
+        Some(Cause::WrongType | Cause::KeyDenied | Cause::ReplyTooLong)
+    )
+}
+
 /// Reads and writes one job's record.
 pub(super) struct LatestRunStore {
     nodes: Arc<Nodes>,
@@ -141,11 +151,12 @@ impl LatestRunStore {
     pub(super) async fn read(&self, now: Timestamp) -> Result<Option<LatestRun>, Vec<NodeError>> {
         connect_for_lookup(&self.nodes, self.time_limit).await;
         let found = lookup(&self.nodes, &self.key, self.time_limit).await;
-        let is_damaged = |error: &NodeError| error.failure().is_caused_by(&Cause::WrongType);
-        match found.failures {
-            Some(failures) if !failures.iter().all(is_damaged) => Err(failures),
-            _ => Ok(LatestRun::newest(&found.copies, now)),
+        let mut failures = found.failures.unwrap_or_default();
+        failures.retain(|error| !is_unusable_key(error));
+        if self.nodes.len() - failures.len() < self.nodes.quorum() {
+            return Err(failures);
         }
+        Ok(LatestRun::newest(&found.copies, now))
     }
 
     /// Queues the record for every node. The future waits for at most one request timeout.

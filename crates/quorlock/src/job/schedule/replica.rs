@@ -27,8 +27,10 @@ use crate::job::schedule::syntax::{Expression, named_zone};
 use crate::lock::acquire::lock_or_give_up;
 use crate::lock::client::Client;
 use crate::lock::guard::Guard;
+use crate::lock::hold::no_quorum;
 use crate::resources::Resources;
 use crate::runtime::clock::{Clock, sleep};
+
 /// The time zone of a schedule that names none.
 const DEFAULT_ZONE: &str = "UTC";
 /// How often a job tries its lock while the handle cannot queue for any more locks.
@@ -419,15 +421,18 @@ impl Steps for ScheduledSteps<'_, '_> {
         let replica = &mut *self.replica;
         let stored = async {
             match stage {
-                Stage::BeforeLock => None,
-                Stage::UnderLock => {
-                    replica.store.read(replica.now().wall).await.unwrap_or_default()
-                }
+                Stage::BeforeLock => Ok(None),
+                Stage::UnderLock => replica.store.read(replica.now().wall).await,
             }
         };
         let (completion, stored) = join(replica.completion(self.run), stored).await;
-        self.stored = stored;
-        Ok(replica.is_complete(self.run, self.request, completion?).await?.then_some(()))
+        if replica.is_complete(self.run, self.request, completion?).await? {
+            return Ok(Some(()));
+        }
+        // An attempt would overwrite the record that could not be read, and reset its counts.
+        let unread = |failures| no_quorum(&self.client.nodes, &self.request.spec, failures);
+        self.stored = stored.map_err(unread)?;
+        Ok(None)
     }
 
     /// Fails with [`Error::Held`] if the handle cannot queue for another lock.

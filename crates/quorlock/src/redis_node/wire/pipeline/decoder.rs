@@ -154,16 +154,12 @@ impl Decoder {
             } else if is_long && self.is_list {
                 self.lines += rest.iter().filter(|byte| **byte == b'\n').count();
                 if self.lines > MAX_LINES {
-                    return Some(Err(invalid(
-                        "the server sent more than it was asked for: a reply has too many elements",
-                    )));
+                    return Some(Err(too_long("a reply has too many elements")));
                 }
             }
             self.line = incomplete_line(self.line, &rest[..length]);
             if self.line > MAX_LINE {
-                return Some(Err(invalid(
-                    "the server sent more than it was asked for: a line is too long",
-                )));
+                return Some(Err(too_long("a line is too long")));
             }
             let mut piece = Piece { rest: &rest[..length], is_exhausted: false };
             let parsed = self.parser.parse_value(&mut piece);
@@ -189,11 +185,13 @@ fn invalid_reply(bytes: &[u8]) -> RedisError {
         let detail = Cause::WrongScheme.described_as(why);
         return io::Error::new(io::ErrorKind::InvalidData, detail).into();
     }
-    invalid("invalid reply; this does not appear to be a Redis or Valkey server")
+    let why = "invalid reply; this does not appear to be a Redis or Valkey server";
+    io::Error::new(io::ErrorKind::InvalidData, why).into()
 }
 
-fn invalid(why: &str) -> RedisError {
-    io::Error::new(io::ErrorKind::InvalidData, why).into()
+fn too_long(why: &str) -> RedisError {
+    let message = format!("the server sent more than it was asked for: {why}");
+    io::Error::new(io::ErrorKind::InvalidData, Cause::ReplyTooLong.described_as(message)).into()
 }
 
 /// Returns the length of the complete lines at the start of `bytes` that are certain to belong to

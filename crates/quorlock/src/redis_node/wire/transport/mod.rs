@@ -446,7 +446,7 @@ impl AsyncRead for ReadLimited {
             }
             None => Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "the server sent far more than it was asked for",
+                Cause::ReplyTooLong.described_as("the server sent far more than it was asked for"),
             ))),
         }
     }
