@@ -4,12 +4,12 @@ use futures::future::try_join_all;
 use futures::stream::{self, StreamExt};
 use quorlock_testkit::{Backend, Cluster};
 
-use crate::Result;
 use crate::hazard::{HAZARDS, Hazard};
 use crate::log::{Entry, Verdict};
 use crate::monitor::Monitor;
 use crate::recipe::{RECIPES, RecipeInfo, Servers};
 use crate::stage::Stage;
+use crate::{Error, Result};
 
 /// The maximum number of concurrent scenarios. Scenarios spend most of their time waiting.
 const MAX_CONCURRENT: usize = 12;
@@ -54,7 +54,11 @@ pub async fn run(recipe: &'static RecipeInfo, hazard: &'static Hazard) -> Result
         stage.log.note(format!("{} received {what}", node.name()));
         commands.iter().for_each(|command| stage.log.note(format!("  > {command}")));
     }
-    Ok(cell(verdict, stage.log.lines(), Some(stage.backend())))
+    let cell = cell(verdict, stage.log.lines(), Some(stage.backend()));
+    // Removing containers can block for seconds, in which the keys of other scenarios would expire.
+    let stopped = tokio::task::spawn_blocking(|| drop(stage)).await;
+    stopped.map_err(|error| Error::Scene(format!("cannot stop the servers: {error}")))?;
+    Ok(cell)
 }
 
 /// Runs every scenario, and returns the cells ordered by recipe and then by hazard.

@@ -70,6 +70,8 @@ async fn acquire_after_crash(stage: &Stage) -> Result<Verdict> {
     if next.acquire().await? {
         return Ok(Verdict::Safe("B acquires the lock immediately".to_owned()));
     }
+    let after_expiry =
+        Verdict::Safe("B acquires the lock after the crashed holder's lock expires".to_owned());
     if stage.info.servers != Servers::Five && stage.info.expiration == Expiration::KeyTtl {
         if logged_ttl(stage).await? == -1 {
             let why = "the holder has crashed, and its key never expires";
@@ -77,7 +79,10 @@ async fn acquire_after_crash(stage: &Stage) -> Result<Verdict> {
         }
         stage.advance(stage.ttl() / 2).await?;
         let before = logged_ttl(stage).await?;
-        next.acquire().await?;
+        // On a slow host, the other half of the TTL may have elapsed in real time.
+        if next.acquire().await? {
+            return Ok(after_expiry);
+        }
         if logged_ttl(stage).await? > before {
             let why = "B's attempts renew the crashed holder's key, so the lock never expires as long as clients retry more than once per TTL";
             return Ok(Verdict::Blocked(why.to_owned()));
@@ -85,7 +90,7 @@ async fn acquire_after_crash(stage: &Stage) -> Result<Verdict> {
     }
     stage.advance_past_ttl().await?;
     stage.until_held(&mut next).await?;
-    Ok(Verdict::Safe("B acquires the lock after the crashed holder's lock expires".to_owned()))
+    Ok(after_expiry)
 }
 
 /// Returns the key's `PTTL` and adds it to the log.
@@ -191,4 +196,21 @@ pub(super) async fn late_write(stage: &Stage) -> Result<Verdict> {
             "the store rejects A's write because A's token is lower than B's".to_owned(),
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recipe::RECIPES;
+    use crate::stage::LONG_TTL;
+
+    #[tokio::test]
+    async fn a_key_that_expires_early_on_a_slow_host_is_not_reported_as_renewed() {
+        let recipe = RECIPES.iter().find(|recipe| recipe.number == 9).unwrap();
+        let stage = Stage::set(recipe, LONG_TTL).await.unwrap();
+        stage.holder("A").await.unwrap().crash();
+        stage.advance(stage.ttl() / 2).await.unwrap();
+        let verdict = acquire_after_crash(&stage).await.unwrap();
+        assert!(matches!(verdict, Verdict::Safe(_)), "{verdict:?}");
+    }
 }
