@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use quorlock::seam::{Abort, Connector, Server, Wire};
-use quorlock::{Builder, Error, Redlock, ScheduledJob};
+use quorlock::{Builder, Error, MissCause, Redlock, ScheduledJob};
 use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, PipeNet};
 use quorlock_testkit::{Backend, skip};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -94,9 +94,11 @@ async fn a_job_runs_if_its_user_may_not_read_the_record_of_the_latest_run() {
         return skip("this test needs real servers");
     }
     set_user(&cluster, "app", &["+@all", "~a", "~quorlock:[^d]*", "~quorlock:done:a?2*"]).await;
-    let mut job = due_job(&redlock_as(&cluster, "app"), "a");
+    let redlock = redlock_as(&cluster, "app");
+    let mut job = due_job(&redlock, "a");
     let outcome = job.next().await.unwrap().run(async { Ok::<_, ()>(7) }).await.unwrap();
     assert_eq!(outcome.into_result(), Ok(Some(7)));
+    redlock.close(5 * SECOND).await.expect("the rejected record is not pending");
 }
 
 /// A network that delays each command on [`KEY`] by slightly more than a second.
@@ -149,6 +151,28 @@ async fn a_timeout_of_the_latest_run_is_reported_and_allows_no_extra_attempt() {
     second.max_attempts(1).run_until(sleep(MINUTE), work, |error| errors.push(error)).await;
     assert!(!errors.is_empty());
     assert!(errors.iter().all(|error| matches!(error, Error::NoQuorum { .. })), "{errors:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_reconnects_does_not_reset_the_attempts_of_the_others() {
+    let (nodes, net, builder) = synchronized_pipes(3);
+    let isolated = builder.build().unwrap();
+    let other = Redlock::builder(nodes.iter().map(EmbeddedNode::url)).ttl(TTL).max_ttl(MAX_TTL);
+    let other = other.connector(Arc::new(PipeNet::new(nodes.clone()))).build().unwrap();
+
+    let fail_in_partition = async |_| {
+        nodes.iter().for_each(|node| net.partition(&node.name()));
+        Err("the first attempt")
+    };
+    due_job(&isolated, "a").run_until(sleep(SECOND), fail_in_partition, drop).await;
+    sleep(MINUTE).await;
+    due_job(&other, "a").run_until(sleep(SECOND), async |_| Err("the second attempt"), drop).await;
+    nodes.iter().for_each(|node| net.repair(&node.name()));
+    sleep(MINUTE).await;
+
+    let mut job = due_job(&isolated, "a").max_attempts(2);
+    let third = job.next().await;
+    assert!(matches!(third, Err(Error::Missed { cause: MissCause::MaxAttempts, .. })), "{third:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -84,7 +84,11 @@ fn meaning(reply: &Reply) -> Meaning {
 fn expected(verb: Verb, bytes: &[u8]) -> Meaning {
     let Some((kind, line, rest)) = first_line(bytes) else { return Meaning::Failed };
     match (verb, kind, number(line)) {
-        (Verb::Acquire | Verb::WriteRecord, b'+', _) if line == "OK" => Meaning::Granted,
+        (Verb::Acquire | Verb::WriteRecord | Verb::UpdateRecord { .. }, b'+', _)
+            if line == "OK" =>
+        {
+            Meaning::Granted
+        }
         (Verb::ReadRecord, b'_', _) => Meaning::Found,
         (Verb::ReadRecord, b'$' | b'*' | b'~', Some(..0)) => Meaning::Found,
         (Verb::ReadRecord, b'$', _) if is_bulk_string(bytes) => Meaning::Found,

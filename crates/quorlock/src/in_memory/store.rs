@@ -266,7 +266,7 @@ impl Keyspace {
                 let record = record.filter(|(_, until)| now <= *until);
                 Reply::Found(record.map(|(record, _)| Arc::clone(record)))
             }
-            Verb::WriteRecord => {
+            Verb::WriteRecord | Verb::UpdateRecord { .. } => {
                 let record = (Arc::new(request.lock_value()), now + millis(request.ttl));
                 keys.iter().for_each(|key| _ = self.records.insert(key.clone(), record.clone()));
                 Reply::Granted

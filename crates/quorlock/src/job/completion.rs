@@ -278,7 +278,9 @@ pub(crate) async fn write(
     on_pending: impl FnOnce(&[NodeError]),
 ) -> Result<(), Vec<NodeError>> {
     let last = saturating_add(nodes.clock.now(), RECORD_RETRY_PERIOD);
-    let Err(failures) = send(nodes, key, record, time_limit).await else { return Ok(()) };
+    let Err(failures) = send(nodes, Verb::WriteRecord, key, record, time_limit).await else {
+        return Ok(());
+    };
     on_pending(&failures);
     while nodes.clock.now() < last {
         nodes.clock.sleep_until(saturating_add(nodes.clock.now(), POLL_INTERVAL)).await;
@@ -292,11 +294,12 @@ pub(crate) async fn write(
 /// Queues a record for every node. The future waits for up to `time_limit` for a quorum to confirm it.
 pub(super) fn send<'a>(
     nodes: &'a Arc<Nodes>,
+    verb: Verb,
     key: &Keys,
     record: Arc<String>,
     time_limit: Duration,
 ) -> impl Future<Output = Result<(), Vec<NodeError>>> + use<'a> {
-    let request = record_request(nodes, Verb::WriteRecord, key, Some(record), time_limit);
+    let request = record_request(nodes, verb, key, Some(record), time_limit);
     let end = saturating_add(request.asked, time_limit);
     let mut replies =
         nodes.ask(nodes.all(), request, WakePolicy::Decided { needed: nodes.quorum() });

@@ -85,6 +85,12 @@ pub enum Verb {
     ReadRecord,
     /// Writes a completion record with `SET key record PX ttl`.
     WriteRecord,
+    /// Like `WriteRecord`, but for a record that each holder of a lock changes. A late copy would
+    /// overwrite a newer record, so it is not resent after a rejection or once the lease has expired.
+    UpdateRecord {
+        /// The remaining validity of the writer's lease.
+        within_ms: u64,
+    },
 }
 
 impl Verb {
@@ -114,10 +120,15 @@ impl Verb {
         )
     }
 
+    /// Returns `true` if the request reads or writes a job's record.
+    pub fn is_for_record(self) -> bool {
+        matches!(self, Self::ReadRecord | Self::WriteRecord | Self::UpdateRecord { .. })
+    }
+
     /// Returns `true` if the request is resent until the node confirms it. This applies to releases
-    /// and to writes of completion records.
+    /// and to writes of a job's records.
     pub fn needs_confirmation(self) -> bool {
-        self.is_release() || self == Self::WriteRecord
+        self.is_release() || matches!(self, Self::WriteRecord | Self::UpdateRecord { .. })
     }
 }
 
@@ -163,7 +174,7 @@ pub(crate) struct NodeRequest {
     pub(crate) lock_value: Arc<LockValue>,
     pub(crate) ttl: Duration,
     pub(crate) fence: Option<Fence>,
-    /// The completion record to write, for [`Verb::WriteRecord`].
+    /// The record to write, for [`Verb::WriteRecord`] and [`Verb::UpdateRecord`].
     pub(crate) record: Option<Arc<String>>,
     pub(crate) time_limit: Duration,
     /// When the request was created. The `ttl` of a release is measured from this time.
@@ -208,7 +219,11 @@ impl NodeRequest {
     /// Returns how long the request is worth resending to a node that has not confirmed it. For a
     /// release, this is the time until its keys expire anyway.
     pub(crate) fn pending_for(&self) -> Duration {
-        if self.verb == Verb::WriteRecord { RECORD_RETRY_PERIOD } else { self.ttl }
+        match self.verb {
+            Verb::WriteRecord => RECORD_RETRY_PERIOD,
+            Verb::UpdateRecord { within_ms } => Duration::from_millis(within_ms),
+            _ => self.ttl,
+        }
     }
 
     /// Returns `true` if the request must not be sent because the release of its lock has already

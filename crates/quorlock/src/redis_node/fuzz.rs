@@ -74,7 +74,8 @@ type Request = (Verb, Option<Fence>, Access);
 pub fn replies(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
     let expire = Verb::Expire { within_ms: 1 };
     let held = [Verb::Acquire, Verb::Extend, Verb::Repair, Verb::Release, Verb::Undo, expire];
-    let plain = held.into_iter().chain([Verb::ReadRecord, Verb::WriteRecord]);
+    let update = Verb::UpdateRecord { within_ms: 1 };
+    let plain = held.into_iter().chain([Verb::ReadRecord, Verb::WriteRecord, update]);
     let plain = plain.map(|verb| (verb, None, Access::Exclusive));
     let fenced = [
         (Verb::Acquire, Some(Fence::Count(1)), Access::Exclusive),

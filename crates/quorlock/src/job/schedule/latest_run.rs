@@ -25,6 +25,7 @@ use crate::job::completion::{Success, connect_for_lookup, header, lookup, record
 use crate::job::schedule::clock_check::MAX_DIFFERENCE;
 use crate::job::schedule::runs::Run;
 use crate::quorum::Nodes;
+use crate::quorum::message::Verb;
 use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
 
@@ -160,12 +161,17 @@ impl LatestRunStore {
     }
 
     /// Queues the record for every node. The future waits for at most one request timeout.
+    ///
+    /// `valid_for` is the remaining validity of the lock, after which the record is no longer resent.
     pub(super) fn write(
         &self,
         latest: &LatestRun,
+        valid_for: Duration,
         now: Timestamp,
     ) -> impl Future<Output = Result<(), Vec<NodeError>>> + use<'_> {
-        send(&self.nodes, &self.key, Arc::new(latest.format(now)), self.time_limit)
+        let record = Arc::new(latest.format(now));
+        let within_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
+        send(&self.nodes, Verb::UpdateRecord { within_ms }, &self.key, record, self.time_limit)
     }
 }
 

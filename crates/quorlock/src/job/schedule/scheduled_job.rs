@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::{FutureExt, TryFutureExt};
 
-use crate::error::{Error, LostReason};
+use crate::error::{Error, LostReason, NodeError};
 use crate::handle::request::LockRequest;
 use crate::job::attempt::{JobOutcome, Running};
 use crate::job::schedule::latest_run::LatestRun;
@@ -421,16 +421,22 @@ impl Report<'_> {
         if self.may_write() {
             self.is_counted = true;
             self.latest.start_attempt();
-            // The record is advisory, and is resent to the nodes that have not confirmed it.
-            let _ = self.replica.store.write(&self.latest, self.replica.now().wall).await;
+            // The record is advisory, so the work starts even if the nodes have not confirmed it.
+            let _ = self.write().await;
         }
     }
 
     fn end(&mut self) {
         if std::mem::take(&mut self.is_counted) && self.may_write() {
             self.latest.end_attempt(self.has_succeeded);
-            drop(self.replica.store.write(&self.latest, self.replica.now().wall));
+            drop(self.write());
         }
+    }
+
+    fn write(&self) -> impl Future<Output = Result<(), Vec<NodeError>>> {
+        let valid_for = own_lease(&self.lease).map(|lease| lease.life.valid_for());
+        let now = self.replica.now().wall;
+        self.replica.store.write(&self.latest, valid_for.unwrap_or_default(), now)
     }
 
     /// Returns `false` if another replica may have written the record since this one got the lock.

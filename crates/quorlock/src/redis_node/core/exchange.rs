@@ -41,6 +41,8 @@
 //!   then assumed to overlap for one TTL, and a release confirmed in that period is repeated a TTL
 //!   later.
 //!
+//! [`Verb::UpdateRecord`] is sent again only in the first case, and only until its lease expires.
+//!
 //! Comments in this file cite the numbered invariants in `redis_node/mod.rs`.
 
 use std::convert::Infallible;
@@ -132,7 +134,7 @@ impl NodeCore {
     /// Queues every pending release on a new `session`, ahead of any other request (invariant 3).
     /// Returns the number of releases.
     pub(super) fn send_outbox(&self, session: &mut Session, outbox: &mut Outbox) -> usize {
-        let pending = outbox.resend_all();
+        let pending = outbox.resend_all(self.clock.now());
         let count = pending.len();
         for (number, release) in pending {
             // `send` always returns `None` here, because the connection cannot close before its
@@ -158,8 +160,7 @@ impl NodeCore {
         if session.is_idle() {
             self.busy.notify_one();
         }
-        if session.is_newcomer && !matches!(to.request().verb, Verb::ReadRecord | Verb::WriteRecord)
-        {
+        if session.is_newcomer && !to.request().verb.is_for_record() {
             session.announce_lock_use(&self.client_name);
         }
         session.push(to, form, release).err()

@@ -12,6 +12,7 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::quorum::message::Verb;
 use crate::quorum::node::Inbox;
 use crate::runtime::clock::saturating_add;
 
@@ -55,6 +56,16 @@ struct PendingRelease {
 }
 
 impl PendingRelease {
+    fn is_update(&self) -> bool {
+        matches!(self.release.request().verb, Verb::UpdateRecord { .. })
+    }
+
+    /// Returns whether a resend could overwrite the record of the lock's next holder.
+    fn is_stale_update(&self, now: Instant) -> bool {
+        let age = now.saturating_duration_since(self.since);
+        self.is_update() && age >= self.release.request().pending_for()
+    }
+
     /// Returns the time by which the keys must have expired, assuming that the node is not frozen.
     fn expiry(&self) -> Instant {
         #[cfg(test)]
@@ -71,7 +82,7 @@ impl PendingRelease {
 pub(crate) enum ReleaseState {
     /// The keys may still exist, so the release has to be sent again.
     Pending,
-    /// The node has confirmed the release, or the keys must have expired.
+    /// The node has confirmed the release, or a resend would serve no purpose.
     Confirmed,
     /// The keys may still exist, but the release was dropped because the outbox is full.
     Dropped,
@@ -134,6 +145,10 @@ impl Outbox {
     ) -> ReleaseState {
         let is_full = self.pending.len() > MAX_PENDING;
         let Some(pending) = self.get_mut(number) else { return ReleaseState::Confirmed };
+        if pending.is_update() {
+            // The node may accept a later update, which a resend would overwrite.
+            return self.confirm(number);
+        }
         // A node that was frozen may have set the keys just before its first rejection, so count
         // the TTL from then. Later rejections do not move the expiry.
         if !std::mem::replace(&mut pending.was_rejected, true) {
@@ -179,8 +194,9 @@ impl Outbox {
     }
 
     /// Returns all pending releases in order, for a new connection to send first. This also clears
-    /// the previous connection's resend schedule.
-    pub(crate) fn resend_all(&mut self) -> Vec<(u64, Arc<Inbox>)> {
+    /// the previous connection's resend schedule, and discards stale updates of records.
+    pub(crate) fn resend_all(&mut self, now: Instant) -> Vec<(u64, Arc<Inbox>)> {
+        self.pending.retain(|pending| !pending.is_stale_update(now));
         self.resends = BinaryHeap::new();
         let all = self.pending.iter();
         all.map(|pending| (pending.number, Arc::clone(&pending.release))).collect()
@@ -354,6 +370,17 @@ mod tests {
     }
 
     #[test]
+    fn an_update_is_resent_only_until_its_lease_expires() {
+        let (mut outbox, now) = (Outbox::default(), SystemClock.now());
+        let update = NodeRequest { asked: now, ..request(Verb::UpdateRecord { within_ms: 10 }) };
+        outbox.add(Arc::new(Inbox::new(update, 1, WakePolicy::Each)));
+        let expired_release = outbox.add(release(1, now));
+        assert_eq!(outbox.resend_all(now + Duration::from_millis(9)).len(), 2);
+        assert_eq!(outbox.resend_all(now + Duration::from_millis(10)).len(), 1);
+        assert_eq!(numbers(&outbox), [expired_release]);
+    }
+
+    #[test]
     fn each_scheduled_release_is_resent_once_when_it_is_due() {
         let (mut outbox, now) = (Outbox::default(), SystemClock.now());
         let at = |millis| now + Duration::from_millis(millis);
@@ -375,7 +402,7 @@ mod tests {
         outbox.confirm(4);
         assert_eq!((resends(&mut outbox, at(60)), outbox.next_resend()), (vec![2], None));
         outbox.resend_at(at(70), 0);
-        assert_eq!(outbox.resend_all().len(), 4, "a new connection sends all of them");
+        assert_eq!(outbox.resend_all(now).len(), 4, "a new connection sends all of them");
         assert_eq!(outbox.next_resend(), None);
     }
 }

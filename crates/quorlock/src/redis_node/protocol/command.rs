@@ -301,7 +301,7 @@ fn script_for(request: &NodeRequest, expected: Option<&ExpectedRecord>) -> Optio
     match request.verb {
         Verb::Acquire if request.fence.is_some() => Some(&loaded::ACQUIRE_FENCED),
         Verb::Acquire if request.keys().len() == 1 && expected.is_none() => None,
-        Verb::ReadRecord | Verb::WriteRecord => None,
+        Verb::ReadRecord | Verb::WriteRecord | Verb::UpdateRecord { .. } => None,
         Verb::Acquire => Some(&loaded::ACQUIRE),
         Verb::Certify => Some(&loaded::CERTIFY),
         Verb::Extend => Some(&loaded::EXTEND),
@@ -393,7 +393,12 @@ fn write_arguments(
         }
         Verb::CheckPriority { waited_us, claims } => _ = cmd.arg(ttl).arg(waited_us).arg(claims),
         Verb::AdmitReaders | Verb::DropPriority => _ = cmd.arg(0),
-        Verb::Certify | Verb::Release | Verb::Undo | Verb::ReadRecord | Verb::WriteRecord => {}
+        Verb::Certify
+        | Verb::Release
+        | Verb::Undo
+        | Verb::ReadRecord
+        | Verb::WriteRecord
+        | Verb::UpdateRecord { .. } => {}
     }
     if request.access == Access::Shared && !request.is_release() {
         cmd.arg(match request.verb {

@@ -87,7 +87,11 @@ fn interpret(
     }
     let by_script = uses_script(request, expected);
     let reply = match (request.verb, value) {
-        (Verb::Acquire | Verb::WriteRecord, Value::Okay) if !by_script => Reply::Granted,
+        (Verb::Acquire | Verb::WriteRecord | Verb::UpdateRecord { .. }, Value::Okay)
+            if !by_script =>
+        {
+            Reply::Granted
+        }
         (Verb::Acquire, Value::Nil) if !by_script => Reply::Denied,
         (Verb::Acquire, Value::Int(-2)) if expected.is_some() => record_differs(),
         (Verb::Acquire, _) if request.fence.is_some() => {
