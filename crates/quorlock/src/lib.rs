@@ -310,6 +310,7 @@ pub mod concepts {}
 /// [concepts]: crate::concepts
 /// [counters]: crate::Builder::certify_on
 /// [deployment]: crate::Redlock::builder
+/// [distant]: crate::Builder::time_limit
 /// [durable]: crate::Builder::durable_nodes
 /// [errors]: crate::Error
 /// [failover]: crate#the-manual

@@ -8,7 +8,7 @@ use quorlock::{Error, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{MAX_TTL, MS, TTL, pipes};
+use crate::support::{MAX_TTL, MINUTE, MS, TTL, pipes};
 
 /// The time without a reply after which a connection is stale, as the manual states it.
 const STALE_AFTER: Duration = Duration::from_secs(15);
@@ -45,9 +45,48 @@ async fn the_first_call_after_an_idle_period_survives_a_silently_dropped_connect
         assert!(handle().await.try_any_of(["r", "s"]).await.unwrap().is_some());
         assert!(handle().await.lock("r").wait_for(Duration::ZERO).await.unwrap().is_valid());
         handle().await.holders("r").await.unwrap();
+        handle().await.forget_job("r").await.unwrap();
         let job = handle().await.try_lock("r").run_job("run", async { Ok::<_, Error>(()) });
         assert!(matches!(job.await.unwrap(), quorlock::JobOutcome::Succeeded { .. }));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_can_be_extended_resumed_and_downgraded_after_a_silently_dropped_connection() {
+    let idle_lock = async || {
+        let (nodes, net, builder) = pipes(3);
+        let redlock = builder.ttl(MINUTE).build().unwrap();
+        let guard = redlock.lock("r").without_auto_renew().await.unwrap();
+        sleep(STALE_AFTER).await;
+        nodes.iter().for_each(|node| forget_connections(&net, node));
+        (redlock, guard)
+    };
+    idle_lock().await.1.extend().await.unwrap();
+    idle_lock().await.1.extend_for(2 * MINUTE).await.unwrap();
+    let (redlock, guard) = idle_lock().await;
+    assert!(redlock.resume_lease(&guard.into_lease().unwrap()).await.unwrap().is_valid());
+    let (redlock, guard) = idle_lock().await;
+    let _reading = guard.downgrade().await.unwrap();
+    assert!(redlock.try_read("r").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_an_extension_does_not_wait_for_a_new_connection_beyond_the_deadline() {
+    let (nodes, _net, builder) = pipes(1);
+    let redlock = builder.ttl(MINUTE).build().unwrap();
+    let guard = redlock.lock("r").without_auto_renew().await.unwrap();
+    sleep(guard.valid_for() - 1_500 * MS).await;
+    nodes[0].pause();
+    assert!(timeout(1_500 * MS, guard.extend()).await.unwrap().is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_handle_gets_time_to_connect_however_short_its_wait() {
+    let (_nodes, net, builder) = pipes(1);
+    // A round trip takes nine tenths of the request timeout.
+    net.relay("node-0").slow(45 * MS);
+    let redlock = builder.build().unwrap();
+    assert!(redlock.lock("r").wait_for(Duration::ZERO).await.unwrap().is_valid());
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,6 +6,8 @@ mod handshake;
 mod managed_services;
 mod permissions;
 mod reconnects;
+mod slow_credentials;
+mod slow_nodes;
 mod tls;
 mod tracking;
 mod transient_errors;

@@ -232,19 +232,21 @@ async fn survives_script_flush(cluster: &Cluster) -> bool {
     guard.extend().await.is_ok()
 }
 
-/// Returns whether the client kills its old connection to a frozen node after reconnecting.
+/// Returns whether the client kills its old connection to a node after reconnecting.
 async fn kills_old_connection(cluster: &Cluster) -> bool {
     // Use a short TTL. If the old connection cannot be killed, releases stay pending for a full
     // TTL.
     let Some((redlock, events)) = connected_handle(cluster, TTL).await else { return false };
-    let name = node_name(cluster, 2);
-    cluster.node(2).pause().await.expect("the node should be a process");
-    drop(redlock.try_lock("frozen").await.expect("two nodes should be a quorum"));
-    eventually("the node is marked as down", async || !events.is_connected(&name)).await;
-    cluster.node(2).resume().await.expect("the node should be a process");
-    eventually("the node reconnects", async || events.is_connected(&name)).await;
+    let connections = || events.count(|event| matches!(event, Event::NodeConnected { .. }));
+    let before = connections();
+    // The client cannot know that the server has closed its end too.
+    for kind in ["normal", "pubsub"] {
+        let killed = cluster.node(2).command(&["CLIENT", "KILL", "TYPE", kind]).await;
+        killed.expect("the node should be running");
+    }
+    eventually("the node reconnects", async || connections() > before).await;
     // The event follows right after `NodeConnected`. One more request gives it time to be emitted.
-    drop(redlock.try_lock("frozen").await);
+    drop(redlock.try_lock("reconnected").await);
     events.count(|event| matches!(event, Event::OldConnectionLeft { .. })) == 0
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use quorlock::{Error, Event, NodeErrorKind};
 use quorlock_testkit::embedded::EmbeddedNode;
+use quorlock_testkit::proxy::Relay;
 use quorlock_testkit::scaled;
 use tokio::time::Instant;
 
@@ -97,13 +98,12 @@ async fn g7_no_commands_accumulate_for_a_frozen_node_that_is_marked_as_down() {
     for _ in 0..scaled(400, 2_000) {
         drop(redlock.lock("a").await.unwrap());
     }
-    // The only traffic to the node is connection attempts. They are made one at a time, and each
-    // sends a few commands.
+    // The only traffic to the node is connection attempts. Each sends a few commands.
     let attempts =
         || usize::try_from(proxy.accepted() - before.2).expect("the count should fit") + 1;
     let sent = usize::try_from(proxy.requests() - before.1).expect("the count should fit");
     assert!(sent <= 5 * attempts(), "{sent} commands in {} attempts", attempts());
-    assert!(proxy.connections() <= 1);
+    assert!(proxy.connections() <= 3, "the silent connection and two attempts");
     eventually("no task is waiting for the node", async || tasks() <= before.0 + 10 * attempts())
         .await;
 
@@ -312,23 +312,23 @@ async fn g7_rejected_releases_do_not_each_spawn_a_task() {
 /// Drops `pending` guards while two nodes are unavailable, then brings those nodes back and keeps
 /// requesting a new lock. Returns the commands that each of the two received after it came back.
 async fn commands_after_outage(
-    set_unavailable: fn(&EmbeddedNode, bool),
+    set_unavailable: fn(&EmbeddedNode, &Relay, bool),
     pending: usize,
 ) -> [Vec<String>; 2] {
-    let (nodes, _net, builder) = pipes(5);
+    let (nodes, net, builder) = pipes(5);
     let (redlock, events) =
         connected(builder.durable_nodes().ttl(MINUTE).time_limit(REQUEST_TIMEOUT), 5).await;
     let mut guards = Vec::new();
     for i in 0..pending {
         guards.push(redlock.lock(format!("held {i}")).await.expect("the lock should be granted"));
     }
-    nodes[..2].iter().for_each(|node| set_unavailable(node, true));
+    nodes[..2].iter().for_each(|node| set_unavailable(node, &net.relay(&node.name()), true));
     drop(redlock.try_lock("noticed").await);
     let downs = || events.count(|event| matches!(event, Event::NodeDown { .. }));
     eventually("both nodes are marked as down", async || downs() >= 2).await;
     drop(guards);
     let before = [0, 1].map(|i| nodes[i].log().len());
-    nodes[..2].iter().for_each(|node| set_unavailable(node, false));
+    nodes[..2].iter().for_each(|node| set_unavailable(node, &net.relay(&node.name()), false));
     // Request the lock on every poll, so that it reaches the nodes as early as possible.
     let is_new = |line: &String| line.starts_with("SET new");
     eventually("both nodes receive a new acquire", async || {
@@ -357,11 +357,12 @@ fn assert_releases_first(log: &[String], pending: usize) {
 /// Releases that were sent on the old connection are still pending, so they are repeated on the new
 /// connection.
 #[tokio::test(start_paused = true)]
-async fn after_a_freeze_the_old_connection_is_killed_before_pending_releases_are_sent() {
+async fn after_a_partition_the_old_connection_is_killed_before_pending_releases_are_sent() {
     for pending in [1, 3, 100] {
-        let freeze =
-            |node: &EmbeddedNode, is_down| if is_down { node.pause() } else { node.resume() };
-        for log in commands_after_outage(freeze, pending).await {
+        let partition = |_: &EmbeddedNode, relay: &Relay, is_down| {
+            if is_down { relay.partition() } else { relay.repair() }
+        };
+        for log in commands_after_outage(partition, pending).await {
             let seen = order(&log, &["INFO", "CLIENT KILL ID", "EVALSHA", "SET "]);
             assert_eq!(seen, ["INFO", "CLIENT KILL ID", "EVALSHA", "SET "]);
             assert_releases_first(&log, pending);
@@ -370,9 +371,25 @@ async fn after_a_freeze_the_old_connection_is_killed_before_pending_releases_are
 }
 
 #[tokio::test(start_paused = true)]
+async fn after_a_freeze_the_old_connection_sends_each_pending_release_once_and_first() {
+    for pending in [1, 3, 100] {
+        let freeze = |node: &EmbeddedNode, _: &Relay, is_down| {
+            if is_down { node.pause() } else { node.resume() }
+        };
+        for log in commands_after_outage(freeze, pending).await {
+            assert!(!log.iter().any(|line| line.starts_with("CLIENT KILL")), "{log:?}");
+            assert_releases_first(&log, pending);
+            // This release was already in flight when the connection fell silent.
+            let scripts = log.iter().filter(|line| line.starts_with("EVAL"));
+            assert!(scripts.filter(|line| line.contains(" noticed ")).count() <= 1, "{log:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn after_a_restart_pending_releases_are_sent_and_no_connection_is_killed() {
     for pending in [1, 3, 100] {
-        let restart = |node: &EmbeddedNode, is_down| {
+        let restart = |node: &EmbeddedNode, _: &Relay, is_down| {
             if is_down {
                 node.crash_intact()
             } else {

@@ -11,5 +11,6 @@ mod objections;
 mod real;
 mod scripted;
 mod setup;
+mod slow;
 mod tenures;
 mod witnesses;

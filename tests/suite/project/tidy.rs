@@ -121,13 +121,13 @@ fn no_method_call_leads_to_a_higher_layer() {
 
 /// The mutex is private to `core/`, so the compiler keeps all other directories out.
 #[test]
-fn only_three_files_lock_the_state_of_a_node() {
+fn only_four_files_lock_the_state_of_a_node() {
     let core = source::without_tests(&under(&["crates/quorlock/src/redis_node/core"]));
     let locking = core.iter().filter(|source| !source.occurrences(&[".state"]).is_empty());
     let locking: Vec<_> = locking.map(Source::module).collect();
     assert_eq!(
         locking,
-        ["checks", "exchange", "link"].map(|name| format!("redis_node/core/{name}"))
+        ["checks", "exchange", "link", "liveness"].map(|name| format!("redis_node/core/{name}"))
     );
 }
 

@@ -127,7 +127,11 @@ async fn g4_commands_delivered_after_their_connection_was_abandoned_leave_no_key
     (0..5).for_each(|index| cluster.proxy(index).hold());
     assert!(redlock.try_lock("invoice:42").await.is_err());
     events.until_only_down(&cluster, 0b1_1111).await;
-    (0..5).for_each(|index| cluster.proxy(index).release());
+    // A silent connection is abandoned once its replacement has failed.
+    (0..5).for_each(|index| cluster.proxy(index).refuse());
+    let are_closed = async || (0..5).all(|index| cluster.proxy(index).connections() == 0);
+    eventually("the client has closed its connections", are_closed).await;
+    (0..5).for_each(|index| cluster.proxy(index).repair());
     assert_no_residue(&redlock, &cluster).await;
     let with_pending_releases = |index| {
         let name = node_name(&cluster, index);
@@ -329,4 +333,20 @@ async fn g6_an_extension_slower_than_a_third_of_the_ttl_neither_moves_the_deadli
         redlock.resume_lease(&lease).await.unwrap().is_valid(),
         "the lease should still be resumable"
     );
+}
+
+/// This is why a call never lengthens its attempts on several nodes by itself.
+#[tokio::test(start_paused = true)]
+async fn a6_a_longer_request_timeout_creates_a_second_holder_if_ttls_are_mixed() {
+    for (time_limit, has_two_holders) in [(TTL / 20, false), (TTL / 3, true)] {
+        let fixture = Fixture::new(TTL, time_limit).await;
+        fixture.nets[0].hold("node-2");
+        let first = fixture.clients[0].lock("a").ttl(TTL * 3 / 10).await.unwrap();
+        fixture.until(TTL / 50).await;
+        let second = fixture.compete().await;
+        fixture.nets[0].release("node-2");
+        fixture.nets[0].partition("node-1");
+        let is_held = matches!(&second.await.unwrap(), Ok(Some(second)) if second.is_valid());
+        assert_eq!(is_held && first.is_valid(), has_two_holders, "{time_limit:?}");
+    }
 }

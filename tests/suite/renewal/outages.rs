@@ -194,11 +194,12 @@ async fn g7_connection_attempts_are_frequent_only_while_a_renewal_fails() {
         most
     };
     fixture.begin(0, Fault::Frozen);
-    assert_eq!(most_attempts(20).await, 1, "attempts should not overlap while a quorum is healthy");
+    assert_eq!(most_attempts(20).await, 3, "the silent connection and two attempts");
     fixture.begin(1, Fault::Frozen);
-    assert_eq!(most_attempts(13).await, 8);
+    assert_eq!(most_attempts(13).await, 9, "the silent connection and eight attempts");
     assert!(!guard.is_valid());
-    assert_eq!(most_attempts(10).await, 1, "attempts should not overlap once the lock is lost");
+    sleep(3_000 * MS).await;
+    assert_eq!(most_attempts(10).await, 2, "attempts should be rare once the lock is lost");
     assert_eq!(fixture.events.count(|event| matches!(event, Event::NodeDown { .. })), 2);
 }
 

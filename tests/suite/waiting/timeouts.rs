@@ -155,8 +155,8 @@ async fn g7_without_a_quorum_a_lock_gives_up_after_ten_seconds_by_default() {
     let ten = Duration::from_secs(10);
     assert!((ten..ten + Duration::from_millis(2)).contains(&took), "{took:?}");
     let attempts = events.count(|event| matches!(event, Event::AcquireFailed { .. }));
-    // The retry delay is at most 100 ms, and about half of that on average.
-    assert!((100..1_000).contains(&attempts), "{attempts} attempts");
+    // While too few nodes are connected, there is about one attempt per second.
+    assert!((10..20).contains(&attempts), "{attempts} attempts");
 }
 
 #[tokio::test]

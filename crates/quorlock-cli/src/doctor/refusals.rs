@@ -281,6 +281,9 @@ fn unreachable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
     };
     let fix = match fault.cause {
         Some(Cause::SlowLookup) => "check the DNS servers that this host uses",
+        Some(Cause::SlowHandshake) => {
+            "check the network, and run SLOWLOG GET to find slow commands"
+        }
         Some(Cause::TlsFile) => {
             "fix the file that `tls_roots`, `tls_certificate` or `tls_key` points to"
         }

@@ -42,9 +42,24 @@ impl Nodes {
 
     /// Starts `count` dedicated nodes, and bootstraps them for `prefix`.
     pub(crate) fn with(count: usize, prefix: &str) -> Self {
+        Self::of(Cluster::builder(count), prefix)
+    }
+
+    /// Starts three dedicated nodes whose round trip can be changed.
+    pub(crate) fn proxied() -> Self {
+        Self::of(Cluster::builder(3).proxied(), "")
+    }
+
+    pub(crate) fn set_round_trip(&self, round_trip: Duration) {
+        for index in 0..self.cluster.len() {
+            self.cluster.proxy(index).slow(round_trip / 2);
+        }
+    }
+
+    fn of(builder: quorlock_testkit::ClusterBuilder, prefix: &str) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let cluster = runtime.block_on(async {
-            let cluster = Cluster::start(count).await.unwrap();
+            let cluster = builder.start().await.unwrap();
             cluster.bootstrap(prefix, MAX_TTL).await.unwrap();
             cluster
         });

@@ -18,6 +18,7 @@
 //! | A client's tasks and clocks | `process` |
 //! | Fault kinds and fault injection | `fault`, `nemesis` |
 //! | Holding a lock through an outage | `outage` |
+//! | Holding a lock while every reply is late | `slow_period` |
 //! | Holding thousands of concurrent locks | `burst` |
 //! | The order in which waiters acquire a lock | `fairness`, `episode` |
 //! | How soon waiters acquire a lock under faults | `progress`, `episode` |
@@ -54,6 +55,7 @@ mod results;
 mod route;
 mod run;
 mod shrink;
+mod slow_period;
 mod timeline;
 mod worker;
 mod world;

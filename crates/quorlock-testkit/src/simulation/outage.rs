@@ -23,7 +23,7 @@ const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// significant, so the outage is shortened by this much.
 const RECONNECT_TIME: Duration = Duration::from_millis(80);
 /// The time that a new lock needs to reach all nodes.
-const PROPAGATION_TIME: Duration = Duration::from_millis(30);
+pub(super) const PROPAGATION_TIME: Duration = Duration::from_millis(30);
 const NAME: &str = "outage";
 
 /// The faults that leave the lock on the node.
@@ -53,9 +53,8 @@ impl Worker {
             return;
         }
         let max_ttl = self.plan.max_ttl();
-        let ttl = (max_ttl / (1 + dice.below(3) as u32)).max(MIN_MAX_TTL);
-        let ttl = if max_ttl >= DEFAULT_TTL { DEFAULT_TTL } else { ttl };
-        let guard = match self.lock_for_an_outage(ttl, &mut dice).await {
+        let ttl = self.draw_ttl(&mut dice);
+        let guard = match self.lock_of_any_kind(ttl, &mut dice).await {
             Ok(guard) => guard,
             Err(error) => return self.report("lock not available", &error.to_string()),
         };
@@ -77,9 +76,20 @@ impl Worker {
         sleep(max_ttl).await;
     }
 
+    /// Returns the default TTL if the plan allows it, and otherwise a random shorter one.
+    pub(super) fn draw_ttl(&self, dice: &mut Dice) -> Duration {
+        let max_ttl = self.plan.max_ttl();
+        let ttl = (max_ttl / (1 + dice.below(3) as u32)).max(MIN_MAX_TTL);
+        if max_ttl >= DEFAULT_TTL { DEFAULT_TTL } else { ttl }
+    }
+
     /// Acquires a lock of a random kind. Some locks are then downgraded, or resumed late in their
     /// lease.
-    async fn lock_for_an_outage(&self, ttl: Duration, dice: &mut Dice) -> Result<Guard, Error> {
+    pub(super) async fn lock_of_any_kind(
+        &self,
+        ttl: Duration,
+        dice: &mut Dice,
+    ) -> Result<Guard, Error> {
         let at_least =
             if dice.chance(0.4) { validity(self.plan.max_ttl()) } else { Duration::ZERO };
         let request = self.redlock.lock(NAME).ttl(ttl).hold_at_least(at_least);

@@ -109,7 +109,8 @@ impl Worker {
                     connecting + limit * (1 + 2 * op.resources.len() as u32)
                 }
                 Call::TryLock => connecting + limit * 2,
-                Call::Lock(wait) => wait.max(limit) + limit,
+                // A new handle gets five request timeouts to connect.
+                Call::Lock(wait) => wait.max(limit).max(connecting.min(limit * 5)) + limit,
             };
         let (result, timing) = self.timed(op.cancel, request(&self.redlock, op)).await;
         let ret = self.record.now();

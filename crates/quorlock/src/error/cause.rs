@@ -46,6 +46,12 @@ pub enum Cause {
     WrongScheme,
     /// The DNS lookup of the host name is taking too long.
     SlowLookup,
+    /// The `credentials` callback is taking too long.
+    SlowCredentials,
+    /// The server replies during the handshake, but the handshake is taking too long.
+    SlowHandshake,
+    /// The server replies to requests, but later than the request timeout.
+    SlowReplies,
     /// The server accepts only local connections, because it has no password.
     ProtectedMode,
     /// The server has reached its limit of connections.

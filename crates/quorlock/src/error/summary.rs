@@ -1,5 +1,5 @@
-//! Finds the configuration problem behind a list of node failures, so that an error message can
-//! start with it. Retrying does not fix these problems, and the list is too long to skim.
+//! Finds the configuration problem or the delay behind a list of node failures, so that an error
+//! message can start with it. The list itself is too long to skim.
 
 use crate::error::cause::Cause;
 use crate::error::{NodeError, NodeErrorKind};
@@ -17,12 +17,33 @@ pub(super) fn describe_no_quorum(
     // A misconfigured node is not the cause if fixing it would still leave no quorum.
     if !causes.is_empty() && other_failures + needed <= total {
         format!("{causes}no quorum for {resources}")
+    } else if let Some(delay) = describe_delay(failures, total.saturating_sub(needed)) {
+        format!("no quorum for {resources}: {delay}")
     } else if total == 1 {
         format!("no quorum for {resources}: the only node is unavailable. Check it, then try again")
     } else {
         format!(
             "no quorum for {resources}: fewer than {needed} of {total} nodes are available. Check the nodes, then try again"
         )
+    }
+}
+
+/// Says what is slow and what to do about it, if at most `spare` nodes have failed for other reasons.
+fn describe_delay(failures: &[NodeError], spare: usize) -> Option<&'static str> {
+    let other_failures = failures.iter().filter(|failure| delay(failure).is_none()).count();
+    failures.iter().find_map(delay).filter(|_| other_failures <= spare)
+}
+
+fn delay(error: &NodeError) -> Option<&'static str> {
+    match error.failure().cause()? {
+        Cause::SlowCredentials => Some("the credentials are slow to arrive. Allow a longer wait"),
+        Cause::SlowHandshake => Some("connecting is slow. Allow a longer wait"),
+        Cause::SlowReplies => Some(
+            "replies are slow. Raise `time_limit` above the round-trip time, and make sure that every \
+             client's TTL is at least three times as long, or six times for a fenced lock \
+             (assumption A6 in docs/guarantees.md)",
+        ),
+        _ => None,
     }
 }
 

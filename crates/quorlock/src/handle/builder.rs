@@ -197,11 +197,15 @@ impl Builder {
     ///
     /// To limit how long `lock` waits for a held lock, use [`wait_for`](Self::wait_for) instead.
     ///
-    /// The timeout is capped at a third of the lock's TTL. Time spent waiting for replies reduces
-    /// the lock's validity, and a longer timeout could let two clients hold the lock if nodes
-    /// restart during the request.
+    /// The timeout is capped at a third of the lock's TTL. If clients use different TTLs for a
+    /// resource, keep it within a third of the shortest one, or a sixth for a fenced lock. Otherwise,
+    /// two clients could hold the lock if a node restarts during the request (assumption A6).
+    ///
+    /// A held lock does not depend on this timeout, because the replies to an automatic renewal
+    /// count for a third of the TTL.
     ///
     /// Defaults to one twentieth of the lock's TTL, but no less than 5 ms and no more than 500 ms.
+    /// With the default and a single server, `lock` allows a third of the TTL after a failed attempt.
     /// Zero is rejected.
     #[doc(alias = "timeout")]
     pub fn time_limit(mut self, limit: Duration) -> Self {
@@ -443,8 +447,11 @@ impl Builder {
     /// the default user. quorlock never includes these values in its output. Connections that are
     /// already open stay authenticated.
     ///
-    /// If the callback fails, or if it and the rest of the login take more than two seconds, the
-    /// node is reported as down with that error and the connection is retried.
+    /// If the callback fails, the node is reported as down with that error and the connection is
+    /// retried. A slow callback is reported after two seconds, and canceled after thirty.
+    ///
+    /// Concurrent connection attempts to a node share one call. Attempts can be frequent during an
+    /// outage, so cache credentials that are expensive to fetch.
     ///
     /// Defaults to the credentials in each URL. The callback takes precedence over them.
     ///

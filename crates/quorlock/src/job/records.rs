@@ -15,6 +15,7 @@ use crate::lock::client::Client;
 use crate::lock::guard::Guard;
 use crate::lock::hold::no_quorum;
 use crate::observe::Event;
+use crate::quorum::repeat::StaleRetry;
 use crate::quorum::spec::LockSpec;
 use crate::resources::{Keys, Resources};
 use crate::runtime::clock::saturating_add;
@@ -100,7 +101,23 @@ impl Redlock {
             if failures.is_empty() {
                 return Ok(value);
             }
-            Err(Error::NoQuorum { resources: name.into(), needed: total, total, failures })
+            let forget_again = || async {
+                let again = history.forget(&name).await;
+                if again.failures.is_empty() {
+                    Ok(value || again.value)
+                } else {
+                    Err(again.failures)
+                }
+            };
+            let retry = StaleRetry { needed: total, ..StaleRetry::new(&redlock.client.nodes) };
+            let forgotten = retry.after(failures, forget_again).await;
+            let resources = name.into();
+            forgotten.map_err(|failures| Error::NoQuorum {
+                resources,
+                needed: total,
+                total,
+                failures,
+            })
         }
     }
 
@@ -174,15 +191,17 @@ pub(crate) async fn find_success(
 ) -> Result<Option<Success>, Error> {
     client.check_open()?;
     completion::connect_for_lookup(&client.nodes, spec.time_limit).await;
-    let mut found = completion::find(&client.nodes, key, spec.time_limit).await;
-    if let Err(failures) = &found
-        && client.reconnects_after(failures).await
-    {
+    let find = || completion::find(&client.nodes, key, spec.time_limit);
+    let find_again = || async {
         // The record may be on only one node, so give the remaining nodes time to connect too.
         let end = saturating_add(client.nodes.clock.now(), spec.time_limit);
         client.nodes.connected(client.nodes.all(), client.nodes.len(), end).await;
-        found = completion::find(&client.nodes, key, spec.time_limit).await;
-    }
+        find().await
+    };
+    let found = match find().await {
+        Err(failures) => StaleRetry::new(&client.nodes).after(failures, find_again).await,
+        found => found,
+    };
     let found = found.map_err(|failures| lookup_error(client, spec, key, failures))?;
     Ok(found.map(|record| Success::read(label.to_owned(), &record)))
 }

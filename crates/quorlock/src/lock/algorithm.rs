@@ -39,6 +39,7 @@ use crate::quorum::fencing::{Counters, Fencing, FencingToken};
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Fence, NodeRequest, Reply, Verb};
 use crate::quorum::node::WakePolicy;
+use crate::quorum::repeat::MissedQuorum;
 use crate::quorum::spec::LockSpec;
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Broadcast, Nodes, fencing};
@@ -89,8 +90,7 @@ pub(crate) fn acquire(
         let undo = Undo::arm(nodes, spec, &lock_value);
         let needed = spec.fencing.needed(nodes.quorum());
         let fence = fence(nodes, spec);
-        let request =
-            NodeRequest { fence, time_limit, ..spec.request(Verb::Acquire, &lock_value, start) };
+        let request = NodeRequest { fence, ..spec.request(Verb::Acquire, &lock_value, start) };
         let mut broadcast = nodes.ask(nodes.all(), request, WakePolicy::Decided { needed });
         let ballot = Ballot::needing(needed, nodes);
         let counters = Counters::default();
@@ -296,6 +296,15 @@ impl AcquireFailure {
     /// Returns `true` if so many nodes failed permanently that fewer than `needed` remain.
     pub(crate) fn is_final(&self, needed: usize, nodes: &Nodes) -> bool {
         matches!(self, Self::NoQuorum(failures) if rules_out_quorum(failures, needed, nodes.len()))
+    }
+}
+
+impl MissedQuorum for AcquireFailure {
+    fn node_failures(&self) -> &[NodeError] {
+        match self {
+            Self::NoQuorum(failures) => failures,
+            _ => &[],
+        }
     }
 }
 

@@ -25,9 +25,10 @@ use crate::lock::wait::timing::{AverageRoundTrip, SlowNodes};
 use crate::lock::wait::waiter_keys::WaiterKeys;
 use crate::quorum::Nodes;
 use crate::quorum::lock_value::{Label, LockValue};
-use crate::quorum::node::{CONNECT_TIMEOUT, OnDataLoss};
+use crate::quorum::node::OnDataLoss;
 use crate::quorum::node_status::NodeStatus;
 use crate::quorum::notice::Subscription;
+use crate::quorum::repeat::StaleRetry;
 use crate::quorum::settings::Settings;
 use crate::quorum::spec::LockSpec;
 use crate::resources::{Keys, Name, Resources};
@@ -177,18 +178,8 @@ impl Client {
         self.check_open()?;
         self.nodes.connect(self.nodes.len()).await;
         let end = || saturating_add(self.nodes.clock.now(), spec.time_limit);
-        let holders = self.list_holders(&spec, Listing::Complete, end()).await;
-        if let Err(Error::NoQuorum { failures, .. }) = &holders
-            && self.reconnects_after(failures).await
-        {
-            return self.list_holders(&spec, Listing::Complete, end()).await;
-        }
-        holders
-    }
-
-    /// Returns `true` once the stale connections on which a query has failed are replaced.
-    pub(crate) async fn reconnects_after(&self, failures: &[NodeError]) -> bool {
-        self.nodes.replace_stale_connections(failures, self.nodes.quorum(), CONNECT_TIMEOUT).await
+        let query = || self.list_holders(&spec, Listing::Complete, end());
+        StaleRetry::new(&self.nodes).run(query).await
     }
 
     /// Queries the holders of the keys in `spec`, waiting for replies until `end`. The result may

@@ -98,6 +98,9 @@ pub enum Event {
     /// The lock remains valid until its previous deadline, unless the renewal found that it is no
     /// longer held on a majority of the nodes. In that case, [`Lost`](Self::Lost) follows
     /// immediately.
+    ///
+    /// An automatic renewal that has timed out may still succeed. While renewals keep succeeding
+    /// late, only the first timeout is reported.
     #[non_exhaustive]
     ExtendFailed {
         /// The locked resources.
@@ -230,13 +233,13 @@ pub enum Event {
         /// The locked resources.
         resources: Resources,
     },
-    /// A connection to a node was established.
+    /// A connection to a node was established, or a node that had stopped replying has resumed.
     #[non_exhaustive]
     NodeConnected {
         /// The name of the node.
         node: Arc<str>,
         /// The number of pending releases, which the node had not confirmed earlier and which are
-        /// sent on the new connection.
+        /// sent first.
         owed: usize,
     },
     /// A node is down: it is unreachable, its connection broke, or it stopped replying.

@@ -20,6 +20,7 @@ pub(crate) mod node;
 pub(crate) mod node_status;
 pub(crate) mod notice;
 pub(crate) mod queue;
+pub(crate) mod repeat;
 pub(crate) mod retakes;
 pub(crate) mod retry;
 pub(crate) mod settings;
@@ -179,31 +180,18 @@ impl Nodes {
         }
     }
 
-    /// Replaces the stale connections among the `failures` of a request. Returns `true` if there were
-    /// any, and `needed` nodes are connected within `timeout`, so that the request is worth repeating.
-    pub(crate) async fn replace_stale_connections(
-        &self,
-        failures: &[NodeError],
-        needed: usize,
-        timeout: Duration,
-    ) -> bool {
-        let mut usable = self.all();
-        let mut has_stale = false;
-        for (index, node) in self.list.iter().enumerate() {
-            let Some(failure) = failures.iter().find(|it| *it.node() == **node.name()) else {
-                continue;
-            };
-            if failure.kind() == NodeErrorKind::NoAnswer {
-                node.replace_stale_connection();
-            }
-            if node.had_stale_connection() {
-                has_stale = true;
-            } else {
-                usable = usable.without(index);
-            }
+    /// If fewer than `needed` nodes are connected, waits until another one is, or until `end`.
+    pub(crate) async fn wait_for_recovery(&self, needed: usize, end: Instant) {
+        let recoveries = self.list.iter().filter_map(|node| node.recovery());
+        let mut recoveries: FuturesUnordered<_> = recoveries.collect();
+        if self.len() - recoveries.len() >= needed {
+            return;
         }
-        let end = saturating_add(self.clock.now(), timeout);
-        has_stale && self.connected(usable, needed, end).await
+        tokio::select! {
+            biased;
+            _ = recoveries.next() => {}
+            () = self.clock.sleep_until(end) => {}
+        }
     }
 
     /// Queries every node for the holders of `keys`, and collects the replies that arrive by `end`.
@@ -378,6 +366,7 @@ impl Drop for Broadcast {
 
 /// The votes of one round: the nodes that granted the request, and the reasons why the others did
 /// not.
+#[derive(Clone)]
 pub(crate) struct Ballot {
     pub(crate) tally: Tally,
     /// The nodes that have not voted yet.

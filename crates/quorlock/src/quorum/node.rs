@@ -20,9 +20,10 @@ use crate::quorum::verdict::{Tally, Verdict, Vote};
 use crate::resources::Name;
 use crate::runtime::{lock, opaque_debug};
 
-/// The timeout for one connection attempt, including opening the stream, authentication and the
-/// handshake.
+/// The time after which a connection attempt is reported as failed, and another one starts.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time after which a connection attempt, or a call of the `credentials` callback, is canceled.
+pub(crate) const LONGEST_CONNECT: Duration = Duration::from_secs(30);
 /// The total time that a call may wait for its handle's initial connections. This limit applies
 /// even if the runtime that makes the connections is blocked, or if another client is about to end
 /// a quarantine.
@@ -36,10 +37,12 @@ pub(crate) const STALE_AFTER: Duration = Duration::from_secs(15);
 pub(crate) type OnDataLoss = Arc<dyn Fn() + Send + Sync>;
 
 /// A faster reconnection schedule, used while a held lock cannot be renewed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Urgency {
     /// The time from the start of one connection attempt to the start of the next.
     pub(crate) interval: Duration,
+    /// When to stop hoping for late replies. Until then, the node may merely be slow.
+    pub(crate) critical_at: Instant,
     /// When to return to the normal backoff.
     pub(crate) until: Instant,
 }
@@ -62,6 +65,11 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// Waits for the first connection attempt to finish, and returns whether the node is connected.
     fn connected(&self) -> BoxFuture<'static, bool>;
 
+    /// If the node is down, returns a future that resolves when it is connected again.
+    fn recovery(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
     /// Returns the node's status, which determines whether it may grant new locks.
     fn status(&self) -> NodeStatus {
         NodeStatus::Voting
@@ -82,12 +90,13 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// Makes the node reconnect without the normal backoff if it is, or becomes, disconnected.
     fn urge(&self, _urgency: Urgency) {}
 
-    /// Returns the failure for a request to this node that has timed out.
+    /// Returns the failure for a request to this node that has timed out. The node then times its
+    /// replies, so that the next such failure can say whether they are merely late.
     fn timeout_failure(&self) -> Failure {
         NodeErrorKind::NoAnswer.into()
     }
 
-    /// Replaces the connection if it is [stale](STALE_AFTER). Call this after a timeout.
+    /// Starts to replace the connection if it is [stale](STALE_AFTER). Call this after a timeout.
     fn replace_stale_connection(&self) {}
 
     /// Returns whether a stale connection is being replaced, or was within [`CONNECT_TIMEOUT`].

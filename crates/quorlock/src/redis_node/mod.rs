@@ -56,13 +56,13 @@
 //!    not changed when the acquire ran (G1, exclusion). Either the server has reported no change
 //!    before its reply (`wire/tracking.rs`), or the acquire's script has compared the record. See
 //!    `push` in `core/session.rs`, `respond` in `core/exchange.rs`, and `wire/in_flight.rs`.
-//! 6. A connection is closed if a request is in flight, no reply arrives for half of the *silence
-//!    timeout*, and a `PING` gets no reply during the other half. All requests on the connection
-//!    then fail, so they cannot pile up on a frozen node (G7, bounded). The silence timeout is
-//!    twice the longest timeout of any request on that connection so far, and at least 100 ms. See
-//!    `detect_silence` and `serve` in `connect/task.rs`, and `progress` in `core/session.rs`.
-//!    A *stale* connection, which has had no reply for a long time, is closed at its first timeout.
-//!    See `abandon_if_stale` in `core/link.rs`.
+//! 6. A connection on which replies have stopped arriving is *silent*. It counts as down and takes
+//!    no requests, so they cannot pile up on a frozen node (G7, bounded). It stays open, and a reply
+//!    puts it back in use, pending releases first. See `connect/silence.rs` and `core/liveness.rs`.
+//!
+//!    It is closed once a replacement has logged in or failed. That precedes the replacement's
+//!    `CLIENT KILL` and node check, so the replies of only one connection count at any time. See
+//!    `connect/task.rs`, and `set_up` in `connect/handshake.rs`.
 //! 7. While the connection is open, every reply is read and processed, whether or not a caller is
 //!    still waiting for it. See `drive` in `connect/task.rs`, and `receive` in `core/exchange.rs`.
 
@@ -105,12 +105,12 @@ pub(crate) use self::membership::quarantine::Checker;
 pub(crate) use self::membership::servers::Servers;
 use self::protocol::values::words;
 pub(crate) use self::wire::credentials::AskCredentials;
-use self::wire::credentials::Credentials;
+use self::wire::credentials::{Credentials, SharedCallback};
 pub(crate) use self::wire::transport::Sockets;
 #[cfg(feature = "tls")]
 pub(crate) use self::wire::transport::tls::Certificates;
 pub use self::wire::transport::{Abort, Connector, Wire};
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::Failure;
 use crate::holders::{Holder, Listing};
 use crate::observe::EventSink;
 use crate::quorum::history_store::HistoryStore;
@@ -158,16 +158,16 @@ impl RedisNode {
             Some(checker) => peers::with_max_ttl(&parts.client_name, checker.expected.max_ttl),
             None => parts.client_name,
         };
+        let share = |ask| Arc::new(SharedCallback::new(ask, &parts.clock, &parts.spawner));
         let credentials = Credentials {
             node: Arc::clone(&name),
             from_url: parts.address.login.clone(),
-            callback: parts.credentials,
-            spawner: Arc::clone(&parts.spawner),
+            callback: parts.credentials.map(share),
         };
         let services = group::Services {
             connector: Arc::clone(&parts.connector),
             credentials: credentials.clone(),
-            sentinel_credentials: parts.sentinel_credentials,
+            sentinel_credentials: parts.sentinel_credentials.map(share),
             clock: Arc::clone(&parts.clock),
             events: parts.events.clone(),
         };
@@ -235,6 +235,10 @@ impl Node for RedisNode {
         Box::pin(async move { core.connected().await })
     }
 
+    fn recovery(&self) -> Option<BoxFuture<'static, ()>> {
+        Some(Box::pin(self.core.recovery()?))
+    }
+
     fn status(&self) -> NodeStatus {
         self.core.status()
     }
@@ -255,15 +259,13 @@ impl Node for RedisNode {
     fn timeout_failure(&self) -> Failure {
         // A request waits only for the first connection.
         match self.dialer.first_attempt.get() {
-            Some(attempt) if !self.is_settled() && attempt.is_looking_up() => {
-                attempt.timeout_failure()
-            }
-            _ => NodeErrorKind::NoAnswer.into(),
+            Some(attempt) if !self.is_settled() && attempt.explains_delay() => attempt.delay(),
+            _ => self.core.note_timeout(),
         }
     }
 
     fn replace_stale_connection(&self) {
-        self.core.abandon_if_stale();
+        self.core.suspect_if_stale();
     }
 
     fn had_stale_connection(&self) -> bool {

@@ -1,8 +1,9 @@
-//! Runs that are held up by a slow reader, a stop signal, a slow holder or an outage.
+//! Runs that are held up by a slow reader, a stop signal, a slow holder, a slow network or an outage.
 
 use std::io::{Read, Write, pipe};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -29,6 +30,16 @@ fn a_full_pipe_for_messages_does_not_stop_the_renewal() {
     reader.read_to_string(&mut messages).unwrap();
     assert_eq!(started.wait().code(), Some(0));
     assert_eq!(messages.trim().lines().count(), 3, "{}", messages.trim());
+}
+
+#[test]
+fn a_command_keeps_running_at_a_round_trip_of_one_second() {
+    let nodes = Nodes::proxied();
+    let mut run = Started::new(&mut nodes.script("slow", "echo started; sleep 10; echo done"));
+    assert_eq!(run.line(), "started");
+    nodes.set_round_trip(Duration::from_secs(1));
+    assert_eq!(run.line(), "done");
+    assert_eq!(run.wait().code(), Some(0));
 }
 
 /// Starts `command` in its own process group, as a shell with job control does.

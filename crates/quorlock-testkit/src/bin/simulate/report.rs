@@ -21,7 +21,7 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 66] = [
+const COMMON: [&str; 67] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
@@ -62,6 +62,7 @@ const COMMON: [&str; 66] = [
     "lost: majority gone",
     "lost: maximum hold",
     "outage survived",
+    "slow period survived",
     "progress with a permanent reader",
     "progress in a partial partition",
     "progress of a mutex",

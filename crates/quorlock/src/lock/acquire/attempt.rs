@@ -80,7 +80,9 @@ fn on_success(
         params.max_hold,
         &client.entropy,
     );
-    let guard = client.new_guard(Arc::new(lease), params.auto_extend, at);
+    // A slow attempt has used up part of the time until the first renewal.
+    let since = if took > params.spec.time_limit { at.checked_sub(took).unwrap_or(at) } else { at };
+    let guard = client.new_guard(Arc::new(lease), params.auto_extend, since);
     client.nodes.events.emit(|| Event::Acquired {
         resources: params.spec.keys.resources().clone(),
         took,

@@ -39,12 +39,16 @@ use crate::lock::wait::slots::SlotAttempt;
 use crate::lock::wait::timing::{WaitLimit, slot};
 use crate::lock::wait::waiter_keys::Caller;
 use crate::quorum::message::Access;
-use crate::quorum::node::CONNECT_TIMEOUT;
 use crate::quorum::notice::QueueId;
+use crate::quorum::repeat::StaleRetry;
 use crate::quorum::retakes::RetakeAction;
 use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
+
+/// The number of request timeouts that a new handle gets to connect, however short the wait timeout.
+/// That is one for each round trip of the handshake.
+const HANDSHAKE_ROUND_TRIPS: u32 = 5;
 
 /// A lock request whose input has been validated.
 #[derive(Clone, Debug)]
@@ -70,6 +74,12 @@ impl LockParams {
     /// Returns the number of nodes that must grant the lock.
     fn needed(&self, client: &Client) -> usize {
         self.spec.fencing.needed(client.nodes.quorum())
+    }
+
+    /// Returns the conditions for repeating an attempt that has failed on stale connections.
+    fn stale_retry<'a>(&self, client: &'a Client) -> StaleRetry<'a> {
+        let closing = Some(&client.closing);
+        StaleRetry { needed: self.needed(client), closing, ..StaleRetry::new(&client.nodes) }
     }
 
     /// Builds the request for the lock at `index` of an `any_of` call.
@@ -165,10 +175,9 @@ async fn connect_and_attempt(
     params: &LockParams,
     started: Instant,
 ) -> Result<Guard, AcquireFailure> {
-    // Even with a wait timeout of zero, allow one request timeout for connecting, so that the
-    // call can send one request.
-    let once = saturating_add(started, params.spec.time_limit);
-    let end = WaitLimit::new(started, params.wait_for).end().map(|end| end.max(once));
+    let handshake = params.spec.time_limit.saturating_mul(HANDSHAKE_ROUND_TRIPS);
+    let earliest = saturating_add(started, handshake);
+    let end = WaitLimit::new(started, params.wait_for).end().map(|end| end.max(earliest));
     let is_connected = connect_until(client, params.needed(client), end).await;
     // If connecting timed out, there are no replies to wait for. The attempt then only collects
     // each node's error.
@@ -255,10 +264,12 @@ pub(crate) async fn try_lock(
     connect_until(client, params.needed(client), None).await;
     let retry = match try_connected(client, params).await {
         // Boxed to keep this rare path out of the future.
-        Err(error) => Box::pin(try_on_new_connections(client, params, error)),
+        Err(error) => {
+            Box::pin(params.stale_retry(client).after(error, || try_connected(client, params)))
+        }
         outcome => return outcome,
     };
-    retry.await
+    retry.await.or_else(|error| client.check_open().and(Err(error)))
 }
 
 /// Like [`try_lock`], but assumes that the nodes are already connected.
@@ -276,23 +287,6 @@ async fn try_connected(client: &Arc<Client>, params: &LockParams) -> Result<Opti
             client.unless_closed(Box::pin(resolve_split_vote(client, params, failure))).await?
         }
     }
-}
-
-/// Repeats a `try_lock` that has failed with `error`, if stale connections may be the cause.
-async fn try_on_new_connections(
-    client: &Arc<Client>,
-    params: &LockParams,
-    error: Error,
-) -> Result<Option<Guard>, Error> {
-    let (Error::NoQuorum { failures, .. } | Error::Quarantined { failures, .. }) = &error else {
-        return Err(error);
-    };
-    let replaced =
-        client.nodes.replace_stale_connections(failures, params.needed(client), CONNECT_TIMEOUT);
-    if !client.unless_closed(replaced).await? {
-        return Err(error);
-    }
-    try_connected(client, params).await
 }
 
 /// Picks the lock for the next attempt of a waiting `any_of` call, which is the one at index

@@ -18,12 +18,17 @@ use crate::lock::guard::Guard;
 use crate::lock::wait::Waiter;
 use crate::lock::wait::timing::{Pacing, Timing, WaitLimit, slot, straggler_timeout};
 use crate::quorum::notice::QueueId;
+use crate::quorum::repeat::StaleRetry;
 use crate::quorum::retry::Retry;
 use crate::runtime::clock::{saturating_add, sleep};
 
 /// How many round trips the nodes are given to report who holds the lock, even if that exceeds the
 /// caller's wait timeout.
 const REPORT_ROUND_TRIPS: u32 = 2;
+
+/// The longest time between the attempts of a call while too few nodes are connected. An attempt
+/// notices if the reason has become permanent.
+const DISCONNECTED_POLL: Duration = Duration::from_secs(1);
 
 /// Alternates between waiting and attempting until the lock is acquired or the wait timeout
 /// expires.
@@ -51,9 +56,13 @@ pub(super) async fn wait_and_retry(
     let caller = describe_call(client, params, started);
     let mut waiter = None;
     let mut has_failed_before = false;
+    let mut longest = time_limit;
     let mut failure = first.unwrap_or(AcquireFailure::UNKNOWN_HOLDER);
     if !failure.is_denied() {
-        failure = match Box::pin(attempt_on_new_connections(client, params, failure)).await {
+        // The wait timeout may be too short for the loop to get past stale connections.
+        let retry = StaleRetry { timeout: time_limit, ..params.stale_retry(client) };
+        let again = || attempt_again(client, params, None, false, time_limit, clock.now());
+        failure = match Box::pin(retry.after(failure, again)).await {
             Ok(guard) => return Ok(guard),
             Err(failure) => failure,
         };
@@ -85,17 +94,27 @@ pub(super) async fn wait_and_retry(
                 waiter = None;
             }
             client.unless_closed(clock.sleep_until(poll_at)).await?;
+            // A call that is still queued would delay each call behind it in turn.
+            if waiter.is_none() {
+                Box::pin(wait_for_nodes(client, params, &mut pacing.limit)).await?;
+            }
+            let left = pacing.limit.left_without_quorum(clock.now());
+            longest = longest_attempt(client, params).min(left).max(time_limit);
             None
         };
         client.check_open()?;
         let now = clock.now();
         // Near the end of the wait timeout, an attempt gets only the remaining time. The first
         // one gets the full time, because the call has no other result to report.
-        let time = if pacing.is_untried { time_limit } else { pacing.limit.cut(time_limit, now) };
+        let time = if pacing.is_untried { time_limit } else { pacing.limit.cut(longest, now) };
         // Slow nodes may be needed for a quorum, so never give up on them twice in a row.
         let may_hurry = failure.is_prompt_denial() && now < timing.latest;
         // Boxed to keep the call small while it waits.
-        match Box::pin(attempt_again(client, params, free, may_hurry, time, now)).await {
+        let attempt = Box::pin(attempt_again(client, params, free, may_hurry, time, now));
+        // `close` should not have to wait for longer than the request timeout.
+        let outcome =
+            if time > time_limit { client.unless_closed(attempt).await? } else { attempt.await };
+        match outcome {
             Ok(guard) => return Ok(guard),
             // The nodes had too little time, so the previous failure says more.
             Err(AcquireFailure::NoQuorum(_)) if time < time_limit => {}
@@ -105,21 +124,31 @@ pub(super) async fn wait_and_retry(
     }
 }
 
-/// Repeats the first attempt of a waiting call, if stale connections may have caused its
-/// `failure`. The wait timeout may be too short for the retry loop to do that.
-async fn attempt_on_new_connections(
-    client: &Arc<Client>,
+/// Delays the next attempt while too few nodes are connected. Thousands of calls that kept making
+/// attempts could starve the task that reconnects.
+async fn wait_for_nodes(
+    client: &Client,
     params: &LockParams,
-    failure: AcquireFailure,
-) -> Result<Guard, AcquireFailure> {
-    let AcquireFailure::NoQuorum(failures) = &failure else { return Err(failure) };
-    let time_limit = params.spec.time_limit;
-    let replaced =
-        client.nodes.replace_stale_connections(failures, params.needed(client), time_limit);
-    if client.closing.unless(replaced).await != Some(true) {
-        return Err(failure);
+    limit: &mut WaitLimit,
+) -> Result<(), Error> {
+    let now = client.nodes.clock.now();
+    let left = limit.left_without_quorum(now);
+    // Stop halfway to the wait timeout, so that the call's error describes a recent attempt.
+    let end = saturating_add(now, (left / 2).min(DISCONNECTED_POLL));
+    client.unless_closed(client.nodes.wait_for_recovery(params.needed(client), end)).await
+}
+
+/// Returns how long an attempt may take once the call has missed a quorum.
+///
+/// A single server gets all the time that the algorithm allows, in case it is merely slow. With
+/// several nodes or a group, that could exceed a third of another client's TTL, and so create two
+/// holders (A6).
+fn longest_attempt(client: &Client, params: &LockParams) -> Duration {
+    let is_single_server = matches!(&client.nodes.list[..], [node] if !node.can_fail_over());
+    if is_single_server && client.settings.time_limit.is_none() {
+        return params.spec.validity.third();
     }
-    attempt_again(client, params, None, false, time_limit, client.nodes.clock.now()).await
+    params.spec.time_limit
 }
 
 /// Makes an attempt after a wait. For `any_of`, `free` is the index of a lock that seemed free.

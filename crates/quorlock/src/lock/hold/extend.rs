@@ -2,9 +2,9 @@
 //!
 //! A renewal asks every node to extend the keys, and the deadline moves only if a quorum does so in
 //! time. The *audit* (`audit.rs`) discards a node's vote if its keys expire too early or may have
-//! been set too late. There are three entry points, each of which runs one [`extend_round`]:
+//! been set too late. There are three entry points, each of which runs one [`Round`]:
 //! `extend` for a guard, `extend_on_quorum` for a resumed lease, and `extend_and_repair` for the
-//! renewal task.
+//! renewal task. Only the last of these keeps counting replies after the request timeout.
 //!
 //! A *gap* is a node that does not have the keys although a quorum does. Gaps are recorded in the
 //! [`LockValue`], and cause the renewal task to renew the lease early. Once that renewal has
@@ -21,11 +21,13 @@ use futures::stream::FuturesUnordered;
 
 use crate::error::{Error, LostReason, NodeError};
 use crate::lock::hold::audit::{Audit, Baselines, Judgment};
+use crate::lock::hold::overdue::Reaction;
 use crate::lock::hold::{HeldLease, no_quorum};
 use crate::observe::Event;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Reply, Verb};
-use crate::quorum::node::{Urgency, WakePolicy};
+use crate::quorum::node::{CONNECT_TIMEOUT, Urgency, WakePolicy};
+use crate::quorum::repeat::{MissedQuorum, StaleRetry};
 use crate::quorum::spec::{LockSpec, Validity};
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Broadcast, Nodes};
@@ -51,7 +53,7 @@ impl HeldLease {
     /// `TooLate` if the round took too long. After the last two, the lease remains valid until its
     /// old deadline.
     pub(crate) async fn extend(&self, validity: Validity) -> Result<(), Error> {
-        if self.life.is_at_hold_end() && self.life.is_valid() {
+        if self.is_fully_extended() {
             return Ok(());
         }
         self.extend_on_quorum(validity).await
@@ -60,27 +62,85 @@ impl HeldLease {
     /// Like [`extend`](Self::extend), but always contacts the nodes, so success proves that a
     /// quorum holds the lease.
     pub(crate) async fn extend_on_quorum(&self, validity: Validity) -> Result<(), Error> {
-        self.run_round(validity, NodeSet::EMPTY).await
+        let left = self.life.valid_for().saturating_sub(self.spec.time_limit);
+        let retry =
+            StaleRetry { timeout: left.min(CONNECT_TIMEOUT), ..StaleRetry::new(&self.nodes) };
+        let extend = || async {
+            let mut round = self.begin_round(validity, NodeSet::EMPTY)?;
+            round.count().await;
+            let start = round.start;
+            self.apply(round).inspect_err(|error| {
+                self.urge_nodes(error, start);
+                self.report_error(error);
+            })
+        };
+        retry.run(extend).await
     }
 
     /// Renews the lease on behalf of the renewal task, and repairs its known gaps.
     ///
     /// A lock that was requested `without_auto_renew` is repaired too, but only in the first third
     /// of its TTL, and its deadline does not move.
-    pub(crate) async fn extend_and_repair(&self) -> Result<(), Error> {
+    ///
+    /// `conclude` receives each outcome that determines the next renewal. If the round times out, that
+    /// is a failure, so that another round starts. This one continues for as long as its verdict can
+    /// count, so a success may follow.
+    pub(crate) async fn extend_and_repair(&self, conclude: impl Fn(Result<(), Error>)) {
         let validity = self.spec.validity;
         let validity = if self.is_repair_only() { validity.zero() } else { validity };
         let gaps = self.lock_value.take_gaps();
         if gaps.is_empty() {
             self.failed_repairs.store(0, Ordering::Relaxed);
-            return self.extend(validity).await;
+            if self.is_fully_extended() {
+                return conclude(Ok(()));
+            }
+        } else {
+            self.failed_repairs.fetch_add(1, Ordering::Relaxed);
         }
-        self.failed_repairs.fetch_add(1, Ordering::Relaxed);
-        self.run_round(validity, gaps).await
+        let mut round = match self.begin_round(validity, gaps) {
+            Ok(round) => round,
+            Err(error) => return conclude(Err(error)),
+        };
+        let start = round.start;
+        let mut ticket = lock(&self.renewals).begin();
+        let react = |reaction: Reaction, error: Error| {
+            if reaction.report {
+                self.report_error(&error);
+            }
+            if reaction.retry {
+                self.urge_nodes(&error, start);
+                conclude(Err(error));
+            }
+        };
+        round.count().await;
+        let latest = self.spec.validity.verdict_by(start).min(round.old_deadline);
+        if round.is_undecided() && self.now() < latest && !self.is_repair_only() {
+            let reaction = lock(&self.renewals).time_out(&mut ticket, self.now());
+            react(reaction, no_quorum(&self.nodes, &self.spec, round.failures_so_far()));
+            round.votes.gaps = NodeSet::EMPTY;
+            round.timeout = latest;
+            round.count().await;
+        }
+        match self.apply(round) {
+            Err(error @ (Error::NoQuorum { .. } | Error::TooLate { .. })) => {
+                let reaction = lock(&self.renewals).fail(ticket);
+                react(reaction, error);
+            }
+            Err(lost) => conclude(Err(lost)),
+            Ok(()) => {
+                lock(&self.renewals).succeed(ticket, start, self.spec.validity.ttl());
+                conclude(Ok(()));
+            }
+        }
     }
 
-    /// Runs one renewal round and applies its outcome to the lease.
-    async fn run_round(&self, validity: Validity, gaps: NodeSet) -> Result<(), Error> {
+    /// Returns whether the lease is valid, and `max_hold` keeps its deadline from moving.
+    fn is_fully_extended(&self) -> bool {
+        self.life.is_at_hold_end() && self.life.is_valid()
+    }
+
+    /// Sends a renewal, unless the lease has ended.
+    fn begin_round(&self, validity: Validity, gaps: NodeSet) -> Result<Round<'_>, Error> {
         let now = self.now();
         let old_deadline = match self.life.held_until() {
             Some(until) if now < until => until,
@@ -90,17 +150,23 @@ impl HeldLease {
         let validity = validity.covering(old_deadline.saturating_duration_since(now));
         let spec = LockSpec { validity, hold_at_least: self.free_in(), ..self.spec.clone() };
         self.note_key_ttl(spec.key_ttl());
-        let Self { nodes, lock_value, baselines, life, .. } = self;
-        let latest = self.spec.validity.verdict_by(now);
-        match extend_round(nodes, &spec, lock_value, baselines, now, old_deadline, gaps).await {
-            Ok(_) if life.is_valid() && self.now() >= latest => {
-                self.report_failure(&[]);
-                Err(Error::TooLate {
-                    resources: life.resources().clone(),
-                    took: self.now().saturating_duration_since(now),
-                    validity: self.spec.validity.length(),
-                })
-            }
+        let Self { nodes, lock_value, baselines, .. } = self;
+        Ok(Round::begin(nodes, spec, lock_value, baselines, now, old_deadline, gaps))
+    }
+
+    /// Closes `round` and applies its outcome to the lease.
+    fn apply(&self, round: Round<'_>) -> Result<(), Error> {
+        let Self { nodes, lock_value, life, .. } = self;
+        let start = round.start;
+        let latest = self.spec.validity.verdict_by(start);
+        let (spec, outcome) = round.close();
+        let validity = spec.validity;
+        match outcome {
+            Ok(_) if life.is_valid() && self.now() >= latest => Err(Error::TooLate {
+                resources: life.resources().clone(),
+                took: self.now().saturating_duration_since(start),
+                validity: self.spec.validity.length(),
+            }),
             Ok(mut extended) if life.move_deadline(extended.until) => {
                 if validity.ttl() <= self.spec.validity.third() * 2 {
                     // Do not repair with a TTL this short. The node may have granted the lock to
@@ -124,30 +190,39 @@ impl HeldLease {
             }
             Ok(_) => Err(life.lost_error()),
             Err(ExtendFailure::MajorityGone(failures)) => {
-                // Do not report a failed renewal after the loss has been reported.
-                if life.is_valid() {
-                    self.report_failure(&failures);
-                }
+                self.report_failure(&failures);
                 life.lose(LostReason::MajorityGone);
                 Err(life.lost_error())
             }
             Err(ExtendFailure::NoQuorum(_)) if !life.is_valid() => Err(life.lost_error()),
-            Err(ExtendFailure::NoQuorum(failures)) => {
-                self.reconnect_before(old_deadline);
-                self.report_failure(&failures);
-                Err(no_quorum(nodes, &self.spec, failures))
-            }
+            Err(ExtendFailure::NoQuorum(failures)) => Err(no_quorum(nodes, &self.spec, failures)),
         }
     }
 
-    /// Asks the nodes to reconnect quickly enough for a renewal before `deadline`.
-    fn reconnect_before(&self, deadline: Instant) {
+    /// If the round that began at `start` has found no quorum, asks the nodes to reconnect quickly
+    /// enough for a renewal before the deadline.
+    fn urge_nodes(&self, error: &Error, start: Instant) {
+        let (Error::NoQuorum { .. }, Some(until)) = (error, self.life.held_until()) else { return };
+        let validity = self.spec.validity;
         let [shortest, longest] = RECONNECT_INTERVAL;
-        let interval = (self.spec.validity.ttl() / 100).clamp(shortest, longest);
-        self.nodes.list.iter().for_each(|node| node.urge(Urgency { interval, until: deadline }));
+        let interval = (validity.ttl() / 100).clamp(shortest, longest);
+        // Hope for late replies while they can count, but leave a sixth of the TTL for reconnecting.
+        let last_chance = until.checked_sub(validity.third() / 2).unwrap_or(start);
+        let critical_at = validity.verdict_by(start).min(last_chance);
+        for node in &self.nodes.list {
+            node.urge(Urgency { interval, critical_at, until });
+        }
+    }
+
+    fn report_error(&self, error: &Error) {
+        self.report_failure(error.node_failures());
     }
 
     fn report_failure(&self, failures: &[NodeError]) {
+        // Do not report a failed renewal after the loss has been reported.
+        if !self.life.is_valid() {
+            return;
+        }
         self.nodes.events.emit(|| Event::ExtendFailed {
             resources: self.life.resources().clone(),
             valid_for: self.life.valid_for(),
@@ -174,60 +249,102 @@ pub(crate) enum ExtendFailure {
     NoQuorum(Vec<NodeError>),
 }
 
-/// Asks every node to extend the keys, and waits for the verdict.
-///
-/// The wait ends at `old_deadline` at the latest. Another client may hold the lock after that, so a
-/// later reply must not revive the lease (G6 in `docs/guarantees.md`). The new deadline counts from
-/// `start`, which the caller must read before this call.
-///
-/// `gaps` is the set of nodes that are known to lack the keys. The round waits for their replies
-/// even after the verdict, because a node is repaired only if it replies before this function
-/// returns.
-pub(crate) async fn extend_round(
-    nodes: &Arc<Nodes>,
-    spec: &LockSpec,
-    lock_value: &Arc<LockValue>,
-    baselines: &Arc<Baselines>,
+/// A request to extend the keys on every node, and the replies so far.
+pub(crate) struct Round<'a> {
+    votes: Votes<'a>,
+    replies: Broadcast,
+    lock_value: &'a Arc<LockValue>,
     start: Instant,
     old_deadline: Instant,
-    gaps: NodeSet,
-) -> Result<Extended, ExtendFailure> {
-    let audit = Audit::begin(nodes, lock_value, baselines, start, old_deadline);
-    let wake = WakePolicy::Decided { needed: nodes.quorum() };
-    let mut replies = nodes.ask(nodes.all(), spec.request(Verb::Extend, lock_value, start), wake);
-    let ballot = Ballot::new(nodes);
-    let missing = NodeSet::EMPTY;
-    let unchecked = NodeSet::EMPTY;
-    let mut votes = Votes { nodes, spec, audit: &audit, ballot, gaps, missing, unchecked };
-    let left = old_deadline.saturating_duration_since(start);
-    // A round that also waits for gaps must leave enough time for another round.
-    let left = if gaps.is_empty() { left } else { left / 2 };
-    let end = saturating_add(start, spec.time_limit.min(left));
-    loop {
-        replies.until(end, |index, reply| votes.record(lock_value, index, reply)).await;
-        // The check is boxed because it is rare.
-        if !votes.needs_check() || Box::pin(votes.check(end)).await == Verdict::Won {
-            break;
+    /// When to stop waiting for replies.
+    timeout: Instant,
+}
+
+impl<'a> Round<'a> {
+    /// Sends the request. The new deadline counts from `start`, which the caller must read before
+    /// this call.
+    ///
+    /// The round ends at `old_deadline` at the latest. Another client may hold the lock after that, so
+    /// a later reply must not revive the lease (G6 in `docs/guarantees.md`).
+    ///
+    /// `gaps` is the set of nodes that are known to lack the keys. The round waits for their replies
+    /// even after the verdict, because a node is repaired only if it replies before the round closes.
+    fn begin(
+        nodes: &'a Arc<Nodes>,
+        spec: LockSpec,
+        lock_value: &'a Arc<LockValue>,
+        baselines: &Arc<Baselines>,
+        start: Instant,
+        old_deadline: Instant,
+        gaps: NodeSet,
+    ) -> Self {
+        let audit = Audit::begin(nodes, lock_value, baselines, start, old_deadline);
+        let wake = WakePolicy::Decided { needed: nodes.quorum() };
+        let replies = nodes.ask(nodes.all(), spec.request(Verb::Extend, lock_value, start), wake);
+        let left = old_deadline.saturating_duration_since(start);
+        // A round that also waits for gaps must leave enough time for another round.
+        let left = if gaps.is_empty() { left } else { left / 2 };
+        let timeout = saturating_add(start, spec.time_limit.min(left));
+        let ballot = Ballot::new(nodes);
+        let missing = NodeSet::EMPTY;
+        let unchecked = NodeSet::EMPTY;
+        let votes = Votes { nodes, spec, audit, ballot, gaps, missing, unchecked };
+        Self { votes, replies, lock_value, start, old_deadline, timeout }
+    }
+
+    /// Counts the replies until they decide the round, or until its timeout.
+    async fn count(&mut self) {
+        let Self { votes, replies, lock_value, timeout, .. } = self;
+        let end = *timeout;
+        loop {
+            // An overdue round may already have enough replies, which only need the check.
+            if !votes.can_win_by_checking() {
+                replies.until(end, |index, reply| votes.record(lock_value, index, reply)).await;
+            }
+            // The check is boxed because it is rare.
+            if !votes.needs_check() || Box::pin(votes.check(end)).await == Verdict::Won {
+                break;
+            }
+            if votes.nodes.clock.now() >= end {
+                break;
+            }
         }
     }
-    let Votes { mut ballot, missing, .. } = votes;
-    match ballot.close() {
-        Verdict::Won => {
-            let until = spec.validity.deadline(start);
-            Ok(Extended { until, missing, late: replies, audit })
-        }
-        _ if ballot.tally.is_definitely_denied() => {
-            Err(ExtendFailure::MajorityGone(ballot.errors(nodes, end)))
-        }
-        _ => Err(ExtendFailure::NoQuorum(ballot.errors(nodes, end))),
+
+    fn is_undecided(&self) -> bool {
+        self.votes.ballot.tally.verdict() == Verdict::Pending
+    }
+
+    /// Returns the failures that the round would have if it were closed now.
+    fn failures_so_far(&self) -> Vec<NodeError> {
+        let mut ballot = self.votes.ballot.clone();
+        ballot.close();
+        ballot.errors(self.votes.nodes, self.timeout)
+    }
+
+    /// Returns the round's parameters and its outcome.
+    fn close(self) -> (LockSpec, Result<Extended, ExtendFailure>) {
+        let Self { votes, replies, start, timeout, .. } = self;
+        let Votes { nodes, spec, audit, mut ballot, missing, .. } = votes;
+        let outcome = match ballot.close() {
+            Verdict::Won => {
+                let until = spec.validity.deadline(start);
+                Ok(Extended { until, missing, late: replies, audit })
+            }
+            _ if ballot.tally.is_definitely_denied() => {
+                Err(ExtendFailure::MajorityGone(ballot.errors(nodes, timeout)))
+            }
+            _ => Err(ExtendFailure::NoQuorum(ballot.errors(nodes, timeout))),
+        };
+        (spec, outcome)
     }
 }
 
 /// The votes of one renewal while its replies are arriving.
 struct Votes<'a> {
-    nodes: &'a Nodes,
-    spec: &'a LockSpec,
-    audit: &'a Audit,
+    nodes: &'a Arc<Nodes>,
+    spec: LockSpec,
+    audit: Box<Audit>,
     ballot: Ballot,
     /// The nodes whose replies are awaited even after the round is won.
     gaps: NodeSet,
@@ -252,7 +369,7 @@ impl Votes<'_> {
             Reply::HeldByAnother => lock_value.note_gap(index),
             _ => {}
         }
-        match self.audit.judge(self.nodes, self.spec, index, reply) {
+        match self.audit.judge(self.nodes, &self.spec, index, reply) {
             Judgment::Counts => _ = self.ballot.record(index, None),
             Judgment::Fails(failure) => _ = self.ballot.record(index, Some(failure)),
             Judgment::NeedsCheck => self.unchecked = self.unchecked.with(index),
@@ -262,15 +379,18 @@ impl Votes<'_> {
             Verdict::Won if awaited.intersection(self.gaps).is_empty() => {
                 ControlFlow::Break(Verdict::Won)
             }
-            // Checking these nodes may win the round without the remaining replies.
-            Verdict::Pending if tally.granted() + self.unchecked.len() >= tally.needed() => {
-                ControlFlow::Break(Verdict::Won)
-            }
+            Verdict::Pending if self.can_win_by_checking() => ControlFlow::Break(Verdict::Won),
             // Even if the round can no longer be won, keep waiting until the replies prove that the
             // lease is lost.
             verdict if tally.is_definitely_denied() => ControlFlow::Break(verdict),
             _ => ControlFlow::Continue(()),
         }
+    }
+
+    /// Returns whether the unchecked nodes may win the round without the remaining replies.
+    fn can_win_by_checking(&self) -> bool {
+        let tally = &self.ballot.tally;
+        self.needs_check() && tally.granted() + self.unchecked.len() >= tally.needed()
     }
 
     fn needs_check(&self) -> bool {
@@ -281,7 +401,7 @@ impl Votes<'_> {
     /// round is decided or `end` has passed.
     async fn check(&mut self, end: Instant) -> Verdict {
         let nodes = self.nodes;
-        let unchecked = std::mem::replace(&mut self.unchecked, NodeSet::EMPTY);
+        let unchecked = self.unchecked;
         let check = async |index: usize| (index, nodes.list[index].has_kept_its_data().await);
         let checks = (0..nodes.len()).filter(|index| unchecked.contains(*index)).map(check);
         let mut checks: FuturesUnordered<_> = checks.collect();
@@ -293,7 +413,8 @@ impl Votes<'_> {
                 () = &mut timer => None,
             };
             let Some((index, has_data)) = checked else { break };
-            let failure = self.audit.checked(self.spec, index, has_data);
+            self.unchecked = self.unchecked.without(index);
+            let failure = self.audit.checked(&self.spec, index, has_data);
             if self.ballot.record(index, failure).is_break() {
                 break;
             }
@@ -365,6 +486,23 @@ pub(crate) fn repair(
             nodes.report_gap(lock_value, index);
         }
     }));
+}
+
+/// Runs a whole round.
+#[cfg(test)]
+pub(crate) async fn extend_round(
+    nodes: &Arc<Nodes>,
+    spec: &LockSpec,
+    lock_value: &Arc<LockValue>,
+    baselines: &Arc<Baselines>,
+    start: Instant,
+    old_deadline: Instant,
+    gaps: NodeSet,
+) -> Result<Extended, ExtendFailure> {
+    let mut round =
+        Round::begin(nodes, spec.clone(), lock_value, baselines, start, old_deadline, gaps);
+    round.count().await;
+    round.close().1
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 mod audit;
 pub(crate) mod extend;
 mod lifetime;
+mod overdue;
 pub(crate) mod renewer;
 mod schedule;
 
@@ -15,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use self::audit::Baselines;
 use self::lifetime::Lifetime;
+use self::overdue::Renewals;
 use crate::error::{Error, LostReason, NodeError};
 use crate::lock::lease::Lease;
 use crate::lock::release::{Footprint, NodeRelease, ReleaseReport, Releasing, release};
@@ -88,6 +90,7 @@ pub(crate) struct HeldLease {
     baselines: Arc<Baselines>,
     /// The lease's position in the renewal schedule.
     position: Mutex<Option<Position>>,
+    renewals: Mutex<Renewals>,
     /// The number of consecutive renewals that began with nodes in need of repair.
     failed_repairs: AtomicU32,
     /// Whether the lock was requested `without_auto_renew`. The renewal task then restores missing
@@ -146,6 +149,7 @@ impl HeldLease {
             held_since: won.at,
             baselines: Arc::new(baselines),
             position: Mutex::default(),
+            renewals: Mutex::default(),
             failed_repairs: AtomicU32::new(0),
             is_repair_only: AtomicBool::new(false),
             free_at,

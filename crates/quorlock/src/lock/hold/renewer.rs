@@ -11,7 +11,7 @@
 //!    their *notice time*, whichever comes first. The notice time is shortly before the deadline,
 //!    and is when a lease that has not been renewed is reported as lost.
 //! 3. [`RenewalTask`] sleeps until the earliest of those times, renews the leases that are due, and
-//!    reschedules each lease when its renewal has finished.
+//!    reschedules each lease when its renewal has finished or timed out.
 //! 4. A lease leaves the schedule when it is lost or its last registration is dropped.
 
 use std::panic::AssertUnwindSafe;
@@ -268,20 +268,16 @@ impl RenewalTask {
                 Wake::OnChange => pending().boxed(),
                 Wake::End => return,
             };
-            let mut extended: Option<(Arc<HeldLease>, _)> = tokio::select! {
+            tokio::select! {
                 biased;
-                Some(extended) = extends.next() => Some(extended),
-                () = self.schedule.changed.notified() => None,
-                () = timer => None,
-            };
-            while let Some((held, next)) = extended {
-                self.schedule.reschedule(&held, next);
-                extended = extends.next().now_or_never().flatten();
+                Some(()) = extends.next() => while extends.next().now_or_never().flatten().is_some() {},
+                () = self.schedule.changed.notified() => {}
+                () = timer => {}
             }
             now = self.clock.now();
             let due = self.schedule.due(now);
             let is_full_batch = due.len() >= MAX_BATCH_SIZE;
-            extends.extend(due.into_iter().map(extend_due));
+            extends.extend(due.into_iter().map(|held| extend_due(&self.schedule, held)));
             if is_full_batch {
                 // When the host resumes from a suspend, every lease is due. Let other tasks run
                 // between batches.
@@ -297,24 +293,33 @@ impl Drop for RenewalTask {
     }
 }
 
-/// Renews a lease that is due. Returns the lease and the time of its next renewal, if any.
+/// Renews a lease that is due, and schedules its next renewal.
 ///
 /// A panic stops the renewals of this lease only, and does not affect the rest of the schedule.
-async fn extend_due(held: Arc<HeldLease>) -> (Arc<HeldLease>, Option<Instant>) {
+async fn extend_due(schedule: &Schedule, held: Arc<HeldLease>) {
     let extending = async {
+        let started = held.now();
         let iterations = held.nodes.coalescer.iterations();
+        let conclude = |outcome: Result<(), Error>| {
+            note_outcome(&held, &outcome, iterations);
+            let next = match outcome {
+                Ok(()) => after_success(&held, started, held.now()),
+                Err(Error::Lost { .. }) => None,
+                Err(_) if held.is_repair_only() => None,
+                Err(_) => Some(after_failure(&held, held.now())),
+            };
+            schedule.reschedule(&held, next);
+            if outcome.is_err() {
+                // After a timeout, this future continues, so nothing else would wake the task.
+                schedule.changed.notify_one();
+            }
+        };
         held.life.begin_renewal();
-        let outcome = held.extend_and_repair().await;
-        note_outcome(&held, &outcome, iterations);
-        match outcome {
-            Ok(()) => after_success(&held, held.now()),
-            Err(Error::Lost { .. }) => None,
-            Err(_) if held.is_repair_only() => None,
-            Err(_) => Some(after_failure(&held, held.now())),
-        }
+        held.extend_and_repair(conclude).await;
     };
-    let next = AssertUnwindSafe(extending).catch_unwind().await.unwrap_or_default();
-    (held, next)
+    if AssertUnwindSafe(extending).catch_unwind().await.is_err() {
+        schedule.reschedule(&held, None);
+    }
 }
 
 /// Records whether a renewal was sent. `iterations` is the event loop's count from before it began.
@@ -333,11 +338,11 @@ fn note_outcome(held: &HeldLease, outcome: &Result<(), Error>, iterations: Optio
 }
 
 /// Returns when to renew after a successful renewal: soon if there are nodes to repair, and
-/// otherwise after the usual interval. Returns `None` if there is nothing to repair and the
+/// otherwise one interval after it `started`. Returns `None` if there is nothing to repair and the
 /// deadline cannot move, because `max_hold` has been reached or automatic renewal is off.
-fn after_success(held: &HeldLease, now: Instant) -> Option<Instant> {
+fn after_success(held: &HeldLease, started: Instant, now: Instant) -> Option<Instant> {
     let can_move = !held.life.is_at_hold_end() && !held.is_repair_only();
-    let next = can_move.then(|| after_interval(held, now));
+    let next = can_move.then(|| after_interval(held, started));
     held.repair_at(now).into_iter().chain(next).min()
 }
 

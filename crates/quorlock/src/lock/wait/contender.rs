@@ -23,6 +23,10 @@ pub(super) enum Wake {
     Refresh,
 }
 
+/// The number of unanswered refreshes after which a call stops relying on the queue. At the shortest
+/// interval, they take as long as an entry lasts.
+const MAX_UNANSWERED_REFRESHES: u8 = 5;
+
 /// How far a call has got with its first look at the lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FirstLook {
@@ -45,6 +49,8 @@ pub(super) struct Contender<'a> {
     backoff: Backoff,
     /// When to next refresh the entries.
     refresh_at: Instant,
+    /// The number of consecutive refreshes that got no reply before the next one was due.
+    unanswered_refreshes: u8,
     /// The end of a pause, during which the call does not watch the lock.
     pause_end: Option<Instant>,
     /// Whether the call has paused since it last saw the lock held, or made an attempt.
@@ -72,6 +78,7 @@ impl<'a> Contender<'a> {
             poller: Poller::default(),
             backoff: Backoff::new(local.had_remote_waiters()),
             refresh_at: caller.started,
+            unanswered_refreshes: 0,
             pause_end: None,
             has_paused: false,
             blocked_since: None,
@@ -109,8 +116,9 @@ impl<'a> Contender<'a> {
         let caller = self.caller;
         if caller.now() >= self.refresh_at {
             let is_disputed = self.entry.is_disputed();
+            let is_too_slow = self.is_queue_too_slow();
             self.refresh(local, timing);
-            if is_disputed {
+            if is_disputed || is_too_slow {
                 return self.attempt(None);
             }
         }
@@ -153,6 +161,14 @@ impl<'a> Contender<'a> {
                 () = caller.sleep_until(Some(timer)) => {}
             }
         }
+    }
+
+    /// Counts the refresh that is about to be replaced. Returns `true` if the nodes reply too late
+    /// for the call to ever learn its position, so that it has to make an attempt instead.
+    fn is_queue_too_slow(&mut self) -> bool {
+        let count = self.unanswered_refreshes.saturating_add(1);
+        self.unanswered_refreshes = if self.entry.lacks_replies() { count } else { 0 };
+        self.unanswered_refreshes >= MAX_UNANSWERED_REFRESHES
     }
 
     /// Refreshes the entry, and what the call knows about the lock.

@@ -135,6 +135,17 @@ impl<'a> NodeEntry<'a> {
         self.request.answered.is_empty() && !self.pending.is_empty()
     }
 
+    /// Returns whether the replies to the latest refresh that decide the position are still to come.
+    pub(super) fn lacks_replies(&self) -> bool {
+        let answered = self.request.answered;
+        let has_enough = if self.is_spread() {
+            answered.len() >= self.caller.nodes.quorum()
+        } else {
+            answered.contains(self.home)
+        };
+        !has_enough && !self.pending.is_empty() && self.position() != Position::NoQueue
+    }
+
     /// Returns whether only a few calls are ahead of this one.
     pub(super) fn is_near_front(&self) -> bool {
         self.is_near_front || matches!(self.position(), Position::Front | Position::NoQueue)

@@ -195,7 +195,8 @@ impl WaitLimit {
         self.left_without_quorum(now) > span
     }
 
-    fn left_without_quorum(&mut self, now: Instant) -> Duration {
+    /// Returns how much longer the call waits if it keeps missing a quorum.
+    pub(crate) fn left_without_quorum(&mut self, now: Instant) -> Duration {
         let since = *self.failing_since.get_or_insert(now);
         self.left(now)
             .unwrap_or_else(|| NO_QUORUM_LIMIT.saturating_sub(now.saturating_duration_since(since)))

@@ -116,6 +116,10 @@ impl<'a> Watch<'a> {
     ///
     /// If a writer has the lock's only key on every node, one node is enough, so the nodes take turns.
     pub(super) fn refresh(&mut self) {
+        if self.sight() == Sight::Unknown && !self.has_had_time() {
+            // On a slow network, starting over would discard every reply.
+            return;
+        }
         let is_single_key = self.caller.spec.keys.as_slice().len() == 1;
         if !is_single_key || !self.views.iter().all(NodeView::has_only_writers) {
             return self.stop();
@@ -140,8 +144,7 @@ impl<'a> Watch<'a> {
     /// Returns whether all nodes have had time to reply, and yet the call cannot tell that it is
     /// waiting for another lock holder.
     pub(super) fn is_inconclusive(&self) -> bool {
-        let watched_for = self.caller.now().saturating_duration_since(self.watched_since);
-        if !self.is_wide() || watched_for < self.caller.slot().saturating_mul(2) {
+        if !self.is_wide() || !self.has_had_time() {
             return false;
         }
         match self.sight() {
@@ -184,6 +187,12 @@ impl<'a> Watch<'a> {
             () = poll_fn(|cx| self.poll_nodes(cx)) => {}
             () = caller.sleep_until(timer) => self.record_expiries(),
         }
+    }
+
+    /// Returns whether the watched nodes should have replied by now.
+    fn has_had_time(&self) -> bool {
+        let watched_for = self.caller.now().saturating_duration_since(self.watched_since);
+        watched_for >= self.caller.slot().saturating_mul(2)
     }
 
     fn is_wide(&self) -> bool {

@@ -5,15 +5,15 @@
 
 use std::future::poll_fn;
 use std::iter::repeat;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use futures::future::try_join3;
 use redis::{RedisConnectionInfo, RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
-use crate::quorum::node::CONNECT_TIMEOUT;
 use crate::quorum::notice::Subscription;
 use crate::redis_node::address::{Address, Server};
+use crate::redis_node::connect::progress::Progress;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::{Connection, Identity, Opened};
 use crate::redis_node::group::Group;
@@ -30,9 +30,8 @@ use crate::redis_node::wire::login::{Handshake, log_in};
 use crate::redis_node::wire::notices::{NoticeReceiver, subscribe};
 use crate::redis_node::wire::pipeline::Driver;
 use crate::redis_node::wire::tracking::{Invalidations, Receiver};
-use crate::redis_node::wire::transport::{Abort, Connector, ReadLimited};
+use crate::redis_node::wire::transport::{Connector, ReadLimited, Step};
 use crate::runtime::event_loop::WriteCoalescer;
-use crate::runtime::lock;
 
 /// Everything that is needed to connect to one node.
 pub(crate) struct Dialer {
@@ -47,7 +46,7 @@ pub(crate) struct Dialer {
     /// The recipient of notices about wait queues.
     pub(crate) subscription: OnceLock<Subscription>,
     /// Tells how far the first connection attempt has come.
-    pub(crate) first_attempt: OnceLock<Abort>,
+    pub(crate) first_attempt: OnceLock<Arc<Progress>>,
 }
 
 impl Dialer {
@@ -55,37 +54,17 @@ impl Dialer {
     ///
     /// # Errors
     ///
-    /// Fails if any step of the attempt fails, or if it takes longer than [`CONNECT_TIMEOUT`].
-    pub(super) async fn open(&self, abort: Abort) -> Result<(Opened, NodeDriver), Failure> {
-        self.first_attempt.get_or_init(|| abort.clone());
-        let route = Mutex::new(None);
-        tokio::select! {
-            biased;
-            opened = Box::pin(self.open_without_timeout(abort.clone(), &route)) => return opened,
-            () = self.node.sleep(CONNECT_TIMEOUT) => {}
-        }
-        abort.set();
-        let failure = abort.timeout_failure();
-        let route = lock(&route).take();
-        match route {
-            Some(route) => route.conclude(Err(failure)),
-            None => Err(failure),
-        }
-    }
-
-    async fn open_without_timeout(
+    /// Fails if any step of the attempt fails. It has no timeout.
+    pub(super) async fn open(
         &self,
-        abort: Abort,
-        route: &LatestRoute,
+        progress: Arc<Progress>,
     ) -> Result<(Opened, NodeDriver), Failure> {
+        self.first_attempt.get_or_init(|| Arc::clone(&progress));
         let previous = self.node.previous_identity();
-        let login = self.credentials.get().await?;
-        ConnectAttempt { dialer: self, previous, login, abort, route }.try_handshakes().await
+        let login = progress.abort.during(Step::Credentials, self.credentials.get()).await?;
+        ConnectAttempt { dialer: self, previous, login, progress }.try_handshakes().await
     }
 }
-
-/// The route that an attempt is using, so that a timeout can name the server.
-type LatestRoute = Mutex<Option<Arc<Route>>>;
 
 /// One connection attempt.
 struct ConnectAttempt<'a> {
@@ -93,8 +72,7 @@ struct ConnectAttempt<'a> {
     /// The node's previous connection, which this attempt has to kill.
     previous: Option<Identity>,
     login: RedisConnectionInfo,
-    abort: Abort,
-    route: &'a LatestRoute,
+    progress: Arc<Progress>,
 }
 
 /// What [`ConnectAttempt::identify`] has found out.
@@ -140,7 +118,7 @@ impl ConnectAttempt<'_> {
             None => Route::direct(self.dialer.address.server.clone()),
         };
         let route = Arc::new(route);
-        *lock(self.route) = Some(Arc::clone(&route));
+        self.progress.note_route(&route);
         let result = self.connect_via(&route, handshake).await;
         route.conclude(result)
     }
@@ -152,7 +130,7 @@ impl ConnectAttempt<'_> {
         handshake: Handshake,
     ) -> Result<(Opened, NodeDriver), Failure> {
         let dialer = self.dialer;
-        let wire = route.open(&*dialer.connector, self.abort.clone()).await?;
+        let wire = route.open(&*dialer.connector, self.progress.abort.clone()).await?;
         let record_key = dialer.monitor.record_key().map(str::to_owned);
         let invalidations = Arc::new(Invalidations::new(record_key));
         let receiver = Receiver(Arc::clone(&invalidations));
@@ -163,7 +141,8 @@ impl ConnectAttempt<'_> {
         };
         let (pipeline, mut driver) =
             Driver::new(ReadLimited::new(wire), dialer.coalescer.clone(), on_push);
-        let mut commands = Box::pin(self.set_up(route, handshake, pipeline, invalidations));
+        let mut commands =
+            Box::pin(self.set_up(route, handshake, Arc::clone(&pipeline), invalidations));
         let end = tokio::select! {
             biased;
             // Poll the commands first, so that they are queued before anything is read. A server
@@ -173,13 +152,26 @@ impl ConnectAttempt<'_> {
                 driver.end_handshake();
                 return Ok((opened, driver));
             }
-            end = poll_fn(|cx| driver.poll_replies(cx, &mut |_, _| ())) => end,
+            end = self.drive(&mut driver, &pipeline) => end,
         };
         // The connection has closed, so all commands have their results. A command's failure
         // explains more than the end of the stream does.
         commands.await?;
         end.map_err(failure)?;
         Err(NodeErrorKind::Disconnected.into())
+    }
+
+    /// Performs the connection's I/O until it closes, and records when replies arrive.
+    async fn drive(&self, driver: &mut NodeDriver, pipeline: &NodePipeline) -> RedisResult<()> {
+        poll_fn(|cx| {
+            let before = pipeline.command_replies();
+            let end = driver.poll_replies(cx, &mut |_, _| ());
+            if pipeline.command_replies() != before {
+                self.progress.note_reply(self.dialer.node.clock.now());
+            }
+            end
+        })
+        .await
     }
 
     /// Sends the commands of the handshake: logs in, identifies both ends of the connection, and
@@ -197,6 +189,8 @@ impl ConnectAttempt<'_> {
             Ok(protocol) => protocol,
             Err(failure) => return Err(explain_login(&pipeline, &dialer.address, failure).await),
         };
+        // The server replies here but not on the silent connection, so that one is dead.
+        dialer.node.close_silent_connection().await;
         let (identified, is_subscribed, ()) = try_join3(
             self.identify(&pipeline, handshake),
             subscribe(&pipeline, dialer.subscription.get(), protocol),

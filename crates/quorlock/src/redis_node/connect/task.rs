@@ -1,9 +1,10 @@
 //! Maintains the connection to one node.
 //!
-//! The connection task opens a connection, and serves requests until the connection closes or the
-//! node stops replying. It then reconnects with a backoff.
+//! The connection task opens a connection, serves requests until the connection closes, and then
+//! reconnects with a backoff. If the connection falls silent, the task keeps reading from it while
+//! it opens a replacement, and continues with whichever of the two gets a reply first.
 
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
@@ -15,27 +16,20 @@ use tokio::sync::watch;
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::observe::Event;
-use crate::quorum::retry::Retry;
-use crate::redis_node::connect::attempts::first_of_attempts;
+use crate::redis_node::connect::attempts::{Dialed, RECONNECT, back_off, first_of_attempts};
 use crate::redis_node::connect::handshake::Dialer;
+use crate::redis_node::connect::silence::SilenceDetector;
 use crate::redis_node::core::NodeCore;
-use crate::redis_node::core::session::Origin;
+use crate::redis_node::core::connection::Connection;
+use crate::redis_node::core::session::{Doubt, Origin};
 use crate::redis_node::group::gate::Gate;
-use crate::redis_node::protocol::values::words;
 use crate::redis_node::wire::in_flight::{InFlight, NodeDriver, NodePipeline};
 use crate::redis_node::wire::pipeline::REPLIES_PER_POLL;
 use crate::runtime::clock::saturating_add;
 
-/// The backoff between connection attempts.
-const RECONNECT: Retry = Retry::between(Duration::from_millis(10), Duration::from_secs(1));
 /// A connection that closes sooner than this without a reply to any request does not reset the
 /// backoff.
 const STABLE_AFTER: Duration = Duration::from_millis(50);
-/// The minimum time that a node may stay silent before its connection is closed. It keeps a very
-/// short request timeout from turning every brief pause of the server into a reconnect.
-const MIN_SILENCE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How often [`detect_silence`] checks for progress, and so how soon it notices an idle connection.
-const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the connection task. It runs until the sender of `alive` has been dropped and no release
 /// is pending.
@@ -48,22 +42,39 @@ pub(crate) fn connection_task(
         let node = &idle_on_drop.0;
         let mut unwanted: Unwanted<'_> = Box::pin(unwanted(node, alive));
         let mut delays = RECONNECT.delays(Duration::ZERO, &node.entropy);
+        let mut replacement = None;
         loop {
             let started = node.clock.now();
-            match serve(&dialer, &mut unwanted).await {
-                Ended::Unwanted => return,
-                Ended::Useful => delays = RECONNECT.delays(Duration::ZERO, &node.entropy),
-                Ended::Useless => {}
+            let dialing = replacement.take().unwrap_or_else(|| first_of_attempts(&dialer).boxed());
+            let dialed = tokio::select! {
+                biased;
+                () = &mut unwanted => return,
+                dialed = dialing => dialed,
+            };
+            match dialed {
+                Ok(dialed) => match serve(&dialer, dialed, &mut unwanted).await {
+                    Ended::Unwanted => return,
+                    Ended::Useful => delays = RECONNECT.delays(Duration::ZERO, &node.entropy),
+                    Ended::Useless => {}
+                    Ended::Silent(dialing) => {
+                        delays = RECONNECT.delays(Duration::ZERO, &node.entropy);
+                        replacement = Some(dialing);
+                        continue;
+                    }
+                },
+                Err(failure) => mark_down(&dialer, &failure, false),
             }
             tokio::select! {
                 biased;
                 () = &mut unwanted => return,
-                () = node.sleep(delays.next().unwrap_or_default()) => {}
-                () = node.urgent_attempt_due(started) => {}
+                () = back_off(node, delays.next().unwrap_or_default(), started) => {}
             }
         }
     }
 }
+
+/// The attempts to open one connection.
+type Dialing<'a> = BoxFuture<'a, Result<Dialed, Failure>>;
 
 /// Resolves when the node has been dropped and no release is pending.
 type Unwanted<'a> = BoxFuture<'a, ()>;
@@ -86,30 +97,28 @@ impl Drop for IdleOnDrop {
 }
 
 /// The outcome of one connection.
-enum Ended {
+enum Ended<'a> {
     /// The connection is not needed anymore.
     Unwanted,
     /// The connection received a reply or lasted for [`STABLE_AFTER`], so the backoff is reset.
     Useful,
-    /// The connection could not be opened or closed right away, so the backoff keeps growing.
+    /// The connection closed right away, so the backoff keeps growing.
     Useless,
+    /// The connection was silent, so its replacement is already under way.
+    Silent(Dialing<'a>),
 }
 
-/// Opens one connection and serves it until it closes.
-async fn serve(dialer: &Dialer, unwanted: &mut Unwanted<'_>) -> Ended {
+/// An event that ends a period in which a connection is in use or silent.
+enum Change<'a> {
+    Silent(SilenceDetector<'a>),
+    Closed(NodeErrorKind),
+    Unwanted,
+}
+
+/// Serves one connection until it closes.
+async fn serve<'a>(dialer: &'a Dialer, dialed: Dialed, unwanted: &mut Unwanted<'_>) -> Ended<'a> {
     let node = &*dialer.node;
-    let result = tokio::select! {
-        biased;
-        () = &mut *unwanted => return Ended::Unwanted,
-        result = first_of_attempts(node, |abort| Box::pin(dialer.open(abort))) => result,
-    };
-    let ((opened, mut driver), abort) = match result {
-        Ok(opened) => opened,
-        Err(failure) => {
-            mark_down(dialer, &failure, false);
-            return Ended::Useless;
-        }
-    };
+    let Dialed { opened, mut driver, abort } = dialed;
     let connection = opened.connection.clone();
     let stable = saturating_add(node.clock.now(), STABLE_AFTER);
     if let Some(gate) = &connection.gate {
@@ -117,37 +126,96 @@ async fn serve(dialer: &Dialer, unwanted: &mut Unwanted<'_>) -> Ended {
     }
     let origin = node.mark_up(opened);
 
-    // `FuturesUnordered` polls only the futures that were woken, not all of them on every reply.
-    let mut ends = FuturesUnordered::<BoxFuture<'_, Option<NodeErrorKind>>>::new();
-    let silence = detect_silence(node, &connection.pipeline);
-    ends.push(Box::pin(silence.map(|()| Some(NodeErrorKind::NoAnswer))));
-    ends.push(Box::pin(node.abandoned().map(|()| Some(NodeErrorKind::NoAnswer))));
-    ends.push(Box::pin(dialer.monitor.keep_checked(&connection).map(Some)));
-    ends.push(Box::pin(node.resend_due().map(|never| match never {})));
-    ends.push(Box::pin(unwanted.map(|()| None)));
-    let why = tokio::select! {
-        biased;
-        // Poll the driver first, because nearly every wakeup is for I/O.
-        why = drive(node, &origin, &mut driver) => Some(why),
-        why = ends.select_next_some() => why,
+    let mut changes = watch_connection(dialer, &connection, unwanted);
+    let (change, replacement) = loop {
+        let change = tokio::select! {
+            biased;
+            // Poll the driver first, because nearly every wakeup is for I/O.
+            why = drive(node, &origin, &mut driver) => Change::Closed(why),
+            change = changes.select_next_some() => change,
+        };
+        let Change::Silent(detector) = change else { break (change, None) };
+        // A server whose stale connection was dropped will accept a new one immediately.
+        let reconnects = node.suspect_if_stale();
+        node.mark_silent(&failure(&connection, NodeErrorKind::NoAnswer), reconnects);
+        // Releases cannot follow what is buffered now, so closing must discard it (H5, late
+        // delivery).
+        abort.set();
+        let mut replacement: Dialing<'a> = Box::pin(replace(dialer));
+        tokio::select! {
+            biased;
+            is_alive = await_reply(node, &origin, &mut driver, &connection.pipeline) => if !is_alive {
+                break (Change::Closed(NodeErrorKind::Disconnected), Some(replacement));
+            },
+            change = changes.select_next_some() => break (change, Some(replacement)),
+            // This is a failure, because a handshake closes the silent connection before it goes on.
+            failed = &mut replacement => {
+                break (Change::Closed(NodeErrorKind::NoAnswer), Some(async { failed }.boxed()));
+            }
+        }
+        abort.clear();
+        changes.push(Box::pin(detector.detect_again().map(Change::Silent)));
     };
-    drop(ends);
-    let Some(why) = why else { return Ended::Unwanted };
+    drop(changes);
+    let Change::Closed(why) = change else { return Ended::Unwanted };
 
     let is_useful = node.has_received_reply() || node.clock.now() >= stable;
-    let is_stale = why == NodeErrorKind::NoAnswer && node.abandon_if_stale();
     // Set the abort flag first, because dropping the driver closes the stream.
     abort.set();
     // This also fails every request that is still in flight.
     drop(driver);
     // A server that has restarted or that closes idle connections will accept a new connection
-    // immediately. So will one whose stale connection was dropped, but an unresponsive server will not.
-    let reconnects =
-        is_stale || matches!(why, NodeErrorKind::Disconnected | NodeErrorKind::Replica);
+    // immediately.
+    mark_down(dialer, &failure(&connection, why), is_useful);
+    match replacement {
+        Some(dialing) => Ended::Silent(dialing),
+        None if is_useful => Ended::Useful,
+        None => Ended::Useless,
+    }
+}
+
+/// Returns the background work of a connection. `FuturesUnordered` polls only the futures that were
+/// woken, not all of them on every reply.
+fn watch_connection<'a>(
+    dialer: &'a Dialer,
+    connection: &'a Connection,
+    unwanted: &'a mut Unwanted<'_>,
+) -> FuturesUnordered<BoxFuture<'a, Change<'a>>> {
+    let node = &*dialer.node;
+    FuturesUnordered::from_iter([
+        SilenceDetector::new(node, &connection.pipeline).detect().map(Change::Silent).boxed(),
+        node.doubted(Doubt::Replaced).map(|()| Change::Closed(NodeErrorKind::NoAnswer)).boxed(),
+        dialer.monitor.keep_checked(connection).map(Change::Closed).boxed(),
+        node.resend_due().map(|never| match never {}).boxed(),
+        unwanted.map(|()| Change::Unwanted).boxed(),
+    ])
+}
+
+/// Opens the replacement for a silent connection.
+///
+/// A failure closes that connection. Slow witnesses prove nothing about it, so this keeps trying if
+/// they are the cause.
+async fn replace(dialer: &Dialer) -> Result<Dialed, Failure> {
+    let node = &*dialer.node;
+    let mut delays = RECONNECT.delays(Duration::ZERO, &node.entropy);
+    loop {
+        let started = node.clock.now();
+        let failure = match first_of_attempts(dialer).await {
+            Err(failure) if failure.kind() == NodeErrorKind::Unconfirmed => failure,
+            result => return result,
+        };
+        if node.open_connection().is_none() {
+            return Err(failure);
+        }
+        node.mark_silent(&failure, false);
+        back_off(node, delays.next().unwrap_or_default(), started).await;
+    }
+}
+
+/// Returns why `connection` has failed, which is `kind` unless a group's witnesses are the cause.
+fn failure(connection: &Connection, kind: NodeErrorKind) -> Failure {
     let gate_failure = connection.gate.as_ref().and_then(|gate| gate.failure());
-    let failure = gate_failure.unwrap_or_else(|| why.into());
-    mark_down(dialer, &failure, is_useful && reconnects);
-    if is_useful { Ended::Useful } else { Ended::Useless }
+    gate_failure.unwrap_or_else(|| kind.into())
 }
 
 /// Records the primary that a group's new connection leads to, and reports a failover.
@@ -187,40 +255,28 @@ async fn drive(node: &NodeCore, origin: &Origin, driver: &mut NodeDriver) -> Nod
     .await
 }
 
-/// Resolves when the node has stopped replying (invariant 6 in `redis_node/mod.rs`).
-///
-/// That is the case if a request is in flight, no reply arrives for half of the silence timeout,
-/// and a `PING` gets no reply during the other half. Replies arrive in order, so it is enough to
-/// time the connection instead of each request. The `PING` covers a client that was paused itself:
-/// when it resumes, its timer has expired even if the node replied in the meantime.
-///
-/// When the connection is idle, this also frees the buffer space used by the last burst of
-/// requests. Doing so after every burst would slow down a busy client considerably.
-async fn detect_silence(node: &NodeCore, pipeline: &NodePipeline) {
-    loop {
-        let Some(before) = node.progress() else {
-            pipeline.shrink();
-            node.shrink_outbox();
-            node.becomes_busy().await;
-            continue;
-        };
-        let silence_timeout = before.longest_timeout.saturating_mul(2).max(MIN_SILENCE_TIMEOUT);
-        let is_silent = || node.progress().is_some_and(|now| now.received == before.received);
-        let end = saturating_add(node.clock.now(), silence_timeout / 2);
-        while is_silent() && node.clock.now() < end {
-            let left = end.saturating_duration_since(node.clock.now());
-            node.sleep(left.min(PROGRESS_POLL_INTERVAL)).await;
+/// Drives a silent connection, and puts it back in use at its first reply. Returns `false` if it
+/// closes instead.
+async fn await_reply(
+    node: &NodeCore,
+    origin: &Origin,
+    driver: &mut NodeDriver,
+    pipeline: &NodePipeline,
+) -> bool {
+    let before = pipeline.command_replies();
+    let mut arrived = Vec::new();
+    let is_alive = poll_fn(|cx| {
+        let mut receive = |request: InFlight, reply| arrived.push(request.read(reply));
+        match driver.poll_replies(cx, &mut receive) {
+            Poll::Pending if pipeline.command_replies() != before => Poll::Ready(true),
+            polled => polled.map(|result| result.is_ok()),
         }
-        if is_silent() {
-            let reply = tokio::select! {
-                biased;
-                reply = pipeline.ask(words(&["PING"])) => reply,
-                () = node.sleep(silence_timeout / 2) => return,
-            };
-            if reply.is_err_and(|error| error.is_io_error()) {
-                // The connection has closed, which the driver will report.
-                return pending().await;
-            }
-        }
+    })
+    .await;
+    if is_alive {
+        // This comes first, because a reply can cause its request to be sent in another form.
+        node.mark_alive();
     }
+    node.receive(origin, &mut arrived);
+    is_alive
 }

@@ -33,6 +33,7 @@
 //! outbox, even if its caller has been given a failure, and is sent again in three cases:
 //!
 //! - The connection was down or broke. The next connection starts by sending the whole outbox.
+//!   A silent connection that recovers starts with the releases that it has refused.
 //! - The server replied with an error. [`NodeCore::resend_due`] retries after a random delay, until
 //!   the keys must have expired anyway.
 //! - The server confirmed the release during an *overlap*. A new connection normally closes the
@@ -51,10 +52,10 @@ use std::time::Duration;
 
 use crate::error::NodeErrorKind;
 use crate::quorum::message::{NodeRequest, Reply, Verb};
-use crate::quorum::node::ReplyTo;
+use crate::quorum::node::{Inbox, ReplyTo};
 use crate::quorum::retry::jittered;
 use crate::redis_node::core::eligibility::Step;
-use crate::redis_node::core::outbox::{EXPIRY_SLACK, MAX_IN_FLIGHT, Outbox, ReleaseState};
+use crate::redis_node::core::outbox::{EXPIRY_SLACK, MAX_IN_FLIGHT, ReleaseState};
 use crate::redis_node::core::session::{Origin, Session};
 use crate::redis_node::core::{Link, NodeCore, NodeState};
 use crate::redis_node::protocol::command::Form;
@@ -124,6 +125,9 @@ impl NodeCore {
             Link::Idle | Link::Connecting => NodeErrorKind::Down.into(),
             Link::Down(failure) => failure.clone(),
         };
+        if let Some(number) = release {
+            outbox.note_unsent(number);
+        }
         // The request fails, but a release stays in the outbox, so keep the outbox bounded.
         let dropped = outbox.trim(self.clock.now());
         drop(state);
@@ -131,14 +135,17 @@ impl NodeCore {
         to.send(Reply::Failed(failure));
     }
 
-    /// Queues every pending release on a new `session`, ahead of any other request (invariant 3).
-    /// Returns the number of releases.
-    pub(super) fn send_outbox(&self, session: &mut Session, outbox: &mut Outbox) -> usize {
-        let pending = outbox.resend_all(self.clock.now());
+    /// Queues the `pending` releases on a `session` that is new or was silent, ahead of any other
+    /// request (invariant 3). Returns the number of releases.
+    pub(super) fn send_pending(
+        &self,
+        session: &mut Session,
+        pending: Vec<(u64, Arc<Inbox>)>,
+    ) -> usize {
         let count = pending.len();
         for (number, release) in pending {
-            // `send` always returns `None` here, because the connection cannot close before its
-            // driver is polled.
+            // `send` always returns `None` here, because the connection closes only while its
+            // driver is being polled.
             drop(self.send(session, ReplyTo::nobody(release), None, Some(number)));
         }
         session.connection.pipeline.close_batch();
@@ -175,6 +182,9 @@ impl NodeCore {
         let mut dropped = 0;
         let mut state = lock(&self.state);
         if let Some(session) = state.link.session(origin) {
+            if session.lateness.is_some() {
+                session.time_replies(arrived, self.clock.now());
+            }
             session.received += arrived.len() as u64;
             if let Some((last, _)) = arrived.last() {
                 session.worked_at = session.worked_at.max(last.to.request().asked);
@@ -333,6 +343,10 @@ impl NodeState {
             return;
         }
         self.furthest_step = Step::Request;
+        if let Some(urgency) = &mut self.urgency {
+            // The node is at worst slow, until a later renewal suggests otherwise.
+            urgency.critical_at = saturating_add(urgency.until, Duration::MAX);
+        }
         let is_granted = matches!(reply, Reply::Granted | Reply::Counted(_));
         if request.verb == Verb::Acquire
             && is_granted

@@ -5,21 +5,20 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::sync::futures::OwnedNotified;
 
 use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::observe::Event;
 use crate::quorum::message::Reply;
-use crate::quorum::node::{CONNECT_TIMEOUT, STALE_AFTER, Urgency};
+use crate::quorum::node::Urgency;
 use crate::quorum::node_status::NodeStatus;
 use crate::redis_node::core::connection::{Connection, Identity, Opened};
 use crate::redis_node::core::eligibility::{Eligibility, Step};
 use crate::redis_node::core::exchange::Submission;
-use crate::redis_node::core::session::{Origin, Progress, Session};
+use crate::redis_node::core::session::{Origin, Session};
 use crate::redis_node::core::{Link, NodeCore, NodeState};
-use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
 /// The transitions.
@@ -57,12 +56,12 @@ impl NodeCore {
             state.overlap_since,
             self.clock.now(),
         );
-        let owed = self.send_outbox(&mut session, &mut state.outbox);
+        let owed = self.send_pending(&mut session, state.outbox.resend_all(self.clock.now()));
         let origin = session.origin();
         let is_paused = session.is_paused;
         // Other requests can reach the connection only from here on.
         state.link = Link::Up(session);
-        let is_urgent = state.urgent_interval(self.clock.now()).is_some();
+        let is_urgent = state.urgency(self.clock.now()).is_some();
         let early_acquires = std::mem::take(&mut state.early_acquires);
         drop(state);
 
@@ -70,6 +69,7 @@ impl NodeCore {
             self.submit(acquire, Submission::First);
         }
         self.mark_settled();
+        self.recovered.notify_waiters();
         // A renewal would fail during the pause. The check that ends the pause renews the locks.
         if (has_forgotten || is_urgent) && !is_paused {
             self.renew_held_locks();
@@ -88,6 +88,30 @@ impl NodeCore {
     /// Marks the node as disconnected. If `reconnects` is set, the next attempt follows
     /// immediately, and the `NodeDown` event is emitted only if that attempt fails.
     pub(crate) fn mark_down(&self, why: &Failure, reconnects: bool) {
+        self.report_down(why, reconnects, |state, failure| {
+            Some(state.replace_link(Link::Down(failure)))
+        });
+    }
+
+    /// Like [`mark_down`](Self::mark_down), but a connection stays open, because its replies may
+    /// only be late.
+    pub(crate) fn mark_silent(&self, why: &Failure, reconnects: bool) {
+        self.report_down(why, reconnects, |state, failure| {
+            let Link::Up(session) = &mut state.link else {
+                return Some(state.replace_link(Link::Down(failure)));
+            };
+            session.silence = Some(failure);
+            None
+        });
+    }
+
+    /// `store` records the failure, and returns the link that it has replaced.
+    fn report_down(
+        &self,
+        why: &Failure,
+        reconnects: bool,
+        store: impl FnOnce(&mut NodeState, Failure) -> Option<Link>,
+    ) {
         // Callers see a failure as `Down` unless the cause lies with the configuration or the
         // witnesses.
         let keeps_kind = why.kind().is_config_problem() || why.kind() == NodeErrorKind::Unconfirmed;
@@ -96,8 +120,9 @@ impl NodeCore {
 
         let mut state = lock(&self.state);
         let failure = state.furthest_step.classify(Step::Login, failure);
-        let old = state.replace_link(Link::Down(failure.clone()));
-        let was_reconnecting = std::mem::replace(&mut state.reconnects, reconnects);
+        let was_reported_down = state.is_reported_down();
+        let old = store(&mut state, failure.clone());
+        state.reconnects = reconnects && !was_reported_down;
         let early_acquires = std::mem::take(&mut state.early_acquires);
         let dropped = state.outbox.trim(self.clock.now());
         drop(state);
@@ -107,7 +132,7 @@ impl NodeCore {
         }
         self.mark_settled();
         self.report_dropped(dropped);
-        let was_reported_down = matches!(old, Link::Down(_)) && !was_reconnecting;
+        drop(old);
         if !reconnects && !was_reported_down {
             self.events.emit(|| Event::NodeDown { error: NodeError::new(&self.name, failure) });
         }
@@ -147,12 +172,24 @@ impl NodeCore {
     /// Fails with the reason why the node is not connected.
     pub(crate) fn connection(&self) -> Result<(Connection, Eligibility), Failure> {
         match &lock(&self.state).link {
+            Link::Up(Session { silence: Some(failure), .. }) => Err(failure.clone()),
             Link::Up(session) => {
                 Ok((session.connection.clone(), session.check.eligibility.clone()))
             }
             Link::Down(failure) => Err(failure.clone()),
             Link::Idle | Link::Connecting => Err(NodeErrorKind::Down.into()),
         }
+    }
+
+    /// Returns the current connection, even if it is silent.
+    pub(crate) fn open_connection(&self) -> Option<Connection> {
+        Some(lock(&self.state).session()?.connection.clone())
+    }
+
+    /// If the node is down, returns a future that resolves when it is connected again.
+    pub(crate) fn recovery(&self) -> Option<OwnedNotified> {
+        let state = lock(&self.state);
+        state.link.failure().map(|_| Arc::clone(&self.recovered).notified_owned())
     }
 
     /// Returns the current connection if a waiting caller can rely on it to report changes of keys.
@@ -209,11 +246,10 @@ impl NodeCore {
     fn is_connected(&self) -> Option<bool> {
         let state = lock(&self.state);
         match &state.link {
-            Link::Up(session) if session.is_abandoned => None,
-            Link::Up(_) => Some(true),
-            Link::Connecting => None,
-            Link::Down(_) if state.reconnects => None,
-            Link::Down(_) | Link::Idle => Some(false),
+            _ if state.is_reported_down() => Some(false),
+            Link::Up(session) if session.doubt.is_none() && session.silence.is_none() => Some(true),
+            Link::Up(_) | Link::Connecting | Link::Down(_) => None,
+            Link::Idle => Some(false),
         }
     }
 
@@ -236,9 +272,9 @@ impl NodeCore {
         format!("{}{suffix}", self.client_name)
     }
 
-    /// Returns the current connection's progress, or `None` if no request is waiting for a reply.
-    pub(crate) fn progress(&self) -> Option<Progress> {
-        lock(&self.state).session()?.progress()
+    /// Returns whether no request is waiting for a reply.
+    pub(crate) fn is_idle(&self) -> bool {
+        lock(&self.state).session().is_none_or(Session::is_idle)
     }
 
     /// Resolves when a request has been queued on the idle connection.
@@ -252,61 +288,41 @@ impl NodeCore {
     }
 }
 
-/// The replacement of a stale connection.
-impl NodeCore {
-    /// Asks the connection task to replace the connection if it is stale. Returns whether the
-    /// connection is now abandoned.
-    pub(crate) fn abandon_if_stale(&self) -> bool {
-        let now = self.clock.now();
-        let mut state = lock(&self.state);
-        let Link::Up(session) = &mut state.link else { return false };
-        if now.saturating_duration_since(session.worked_at) < STALE_AFTER {
-            return session.is_abandoned;
-        }
-        session.is_abandoned = true;
-        state.abandoned_at = Some(now);
-        drop(state);
-        self.abandoned.notify_one();
-        true
-    }
-
-    pub(crate) fn had_stale_connection(&self) -> bool {
-        let abandoned_at = lock(&self.state).abandoned_at;
-        abandoned_at.is_some_and(|at| self.clock.now() < saturating_add(at, CONNECT_TIMEOUT))
-    }
-
-    /// Resolves when the current connection has been abandoned.
-    pub(crate) async fn abandoned(&self) {
-        while !lock(&self.state).session().is_some_and(|session| session.is_abandoned) {
-            self.abandoned.notified().await;
-        }
-    }
-}
-
 /// The urgency of reconnecting; see `connect/attempts.rs`.
 impl NodeCore {
-    /// Merges `new` into the current urgency, keeping the shorter interval and the later end.
+    /// Merges `new` into the current urgency, keeping the more urgent value of each field.
     pub(crate) fn urge(&self, new: Urgency) {
         let mut state = lock(&self.state);
-        let old = state.urgent_interval(self.clock.now());
-        let interval = new.interval.min(old.unwrap_or(Duration::MAX));
-        let until = state.urgency.map_or(new.until, |old| old.until.max(new.until));
-        state.urgency = Some(Urgency { interval, until });
+        let old = state.urgency(self.clock.now());
+        let merged = old.map_or(new, |old| Urgency {
+            interval: old.interval.min(new.interval),
+            critical_at: old.critical_at.min(new.critical_at),
+            until: old.until.max(new.until),
+        });
+        state.urgency = Some(merged);
         drop(state);
-        if old != Some(interval) {
+        if old != Some(merged) {
             self.urged.notify_waiters();
         }
     }
 
-    /// Resolves when reconnecting is urgent and one interval has passed since `last_attempt`.
-    pub(crate) async fn urgent_attempt_due(&self, last_attempt: Instant) {
+    pub(crate) fn is_urgent(&self) -> bool {
+        lock(&self.state).urgency(self.clock.now()).is_some()
+    }
+
+    /// Resolves when reconnecting is urgent, and the time that `due` derives from that has come.
+    pub(crate) async fn urgently(&self, due: impl Fn(Urgency) -> Instant) {
         loop {
             let urged = self.urged.notified();
-            let interval = lock(&self.state).urgent_interval(self.clock.now());
-            let due = interval.map(|interval| saturating_add(last_attempt, interval));
+            let now = self.clock.now();
+            let urgency = lock(&self.state).urgency(now);
+            let due = urgency.map(&due);
+            if due.is_some_and(|due| due <= now) {
+                return;
+            }
             tokio::select! {
                 biased;
-                () = self.sleep_until(due) => return,
+                () = self.sleep_until(due) => {}
                 () = urged => {}
             }
         }
@@ -331,9 +347,13 @@ impl NodeState {
         }
     }
 
-    /// Returns the interval between connection attempts, if reconnecting is urgent at `now`.
-    fn urgent_interval(&self, now: Instant) -> Option<Duration> {
-        let urgency = self.urgency?;
-        (now < urgency.until).then_some(urgency.interval)
+    /// Returns whether the node is down, and `NodeDown` has been emitted.
+    pub(super) fn is_reported_down(&self) -> bool {
+        self.link.failure().is_some() && !self.reconnects
+    }
+
+    /// Returns the urgency of reconnecting at `now`, if there is any.
+    fn urgency(&self, now: Instant) -> Option<Urgency> {
+        self.urgency.filter(|urgency| now < urgency.until)
     }
 }

@@ -1,10 +1,11 @@
 //! Owns the state of one node: its current connection, its pending releases and what its node
 //! checks have found.
 //!
-//! One mutex protects that state. It is private to this directory, and only three files lock it:
+//! One mutex protects that state. It is private to this directory, and only four files lock it:
 //!
 //! - `exchange.rs` sends requests and processes their replies.
 //! - `link.rs` records that the connection has opened or closed, and answers questions about it.
+//! - `liveness.rs` tracks whether an open connection still delivers replies.
 //! - `checks.rs` stores the results of node checks for `membership/`.
 //!
 //! No method holds the mutex while it waits, delivers a reply, emits an event or runs a callback.
@@ -15,6 +16,7 @@ pub(crate) mod eligibility;
 pub(crate) mod exchange;
 pub(crate) mod last_server;
 mod link;
+mod liveness;
 pub(crate) mod outbox;
 pub(crate) mod peers;
 pub(crate) mod session;
@@ -55,8 +57,10 @@ pub(crate) struct NodeCore {
     link_changed: Notify,
     /// Notified when a request is queued on an idle connection.
     busy: Notify,
-    /// Notified when a stale connection is abandoned.
-    abandoned: Notify,
+    /// Notified when the node is no longer down.
+    recovered: Arc<Notify>,
+    /// Notified when the connection is suspected to be dead, or has been replaced.
+    doubted: Notify,
     /// Notified when reconnecting becomes urgent, or more urgent.
     urged: Notify,
     /// Notified when a pending release is confirmed or dropped.
@@ -85,7 +89,8 @@ impl NodeCore {
             is_settled: AtomicBool::new(false),
             link_changed: Notify::new(),
             busy: Notify::new(),
-            abandoned: Notify::new(),
+            recovered: Arc::default(),
+            doubted: Notify::new(),
             urged: Notify::new(),
             confirmed: Notify::new(),
             earlier_resend: Notify::new(),
@@ -130,8 +135,8 @@ struct NodeState {
     /// Whether a working connection has just closed and is being replaced immediately. The node is
     /// not reported as down unless that attempt fails.
     reconnects: bool,
-    /// When a stale connection was last abandoned.
-    abandoned_at: Option<Instant>,
+    /// When a stale connection last had a timeout.
+    stale_at: Option<Instant>,
     /// Set when a renewal fails; see `connect/attempts.rs`.
     urgency: Option<Urgency>,
     outbox: Outbox,
@@ -169,6 +174,17 @@ enum Link {
     Up(Session),
     /// There is no connection. All requests fail immediately with this failure.
     Down(Failure),
+}
+
+impl Link {
+    /// Returns why the node is down, which includes having a silent connection.
+    fn failure(&self) -> Option<&Failure> {
+        match self {
+            Self::Down(failure) => Some(failure),
+            Self::Up(session) => session.silence.as_ref(),
+            Self::Idle | Self::Connecting => None,
+        }
+    }
 }
 
 impl NodeState {

@@ -53,6 +53,8 @@ struct PendingRelease {
     since: Instant,
     /// Whether the node has already rejected this release.
     was_rejected: bool,
+    /// Whether the release was due while the node was down, and has not been sent since.
+    is_unsent: bool,
 }
 
 impl PendingRelease {
@@ -94,7 +96,13 @@ impl Outbox {
         let number = self.next_number;
         self.next_number += 1;
         let since = release.request().asked;
-        self.pending.push_back(PendingRelease { number, release, since, was_rejected: false });
+        self.pending.push_back(PendingRelease {
+            number,
+            release,
+            since,
+            was_rejected: false,
+            is_unsent: false,
+        });
         number
     }
 
@@ -196,10 +204,31 @@ impl Outbox {
     /// Returns all pending releases in order, for a new connection to send first. This also clears
     /// the previous connection's resend schedule, and discards stale updates of records.
     pub(crate) fn resend_all(&mut self, now: Instant) -> Vec<(u64, Arc<Inbox>)> {
-        self.pending.retain(|pending| !pending.is_stale_update(now));
         self.resends = BinaryHeap::new();
-        let all = self.pending.iter();
-        all.map(|pending| (pending.number, Arc::clone(&pending.release))).collect()
+        for pending in &mut self.pending {
+            pending.is_unsent = true;
+        }
+        self.take_unsent(now)
+    }
+
+    /// Records that release `number` could not be sent.
+    pub(crate) fn note_unsent(&mut self, number: u64) {
+        if let Some(pending) = self.get_mut(number) {
+            pending.is_unsent = true;
+        }
+    }
+
+    /// Like [`resend_all`](Self::resend_all), but for a connection that was silent. The releases that
+    /// are still in flight on it are left out.
+    pub(crate) fn take_unsent(&mut self, now: Instant) -> Vec<(u64, Arc<Inbox>)> {
+        self.pending.retain(|pending| !pending.is_stale_update(now));
+        let mut unsent = Vec::new();
+        for pending in &mut self.pending {
+            if std::mem::take(&mut pending.is_unsent) {
+                unsent.push((pending.number, Arc::clone(&pending.release)));
+            }
+        }
+        unsent
     }
 
     /// Drops the releases that exceed [`MAX_PENDING`], in amortized constant time. Returns how many

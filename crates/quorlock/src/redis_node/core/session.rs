@@ -37,13 +37,24 @@ pub(crate) enum OwnRecord {
     Claimed,
 }
 
-/// How far a connection that has requests in flight has come (invariant 6).
+/// A reason for the connection task to stop relying on a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Doubt {
+    /// Something has timed out on it, so it should be treated as silent.
+    Suspected,
+    /// It is silent and another connection has logged in, so it should be closed.
+    Replaced,
+}
+
+/// What the replies have shown since a request timed out.
 #[derive(Clone, Copy)]
-pub(crate) struct Progress {
-    /// The number of replies received so far.
-    pub(crate) received: u64,
-    /// The longest timeout of any request queued on the connection.
-    pub(crate) longest_timeout: Duration,
+pub(super) enum Lateness {
+    Unknown,
+    /// The latest reply arrived `at` this time, and was late.
+    Measured {
+        at: Instant,
+        round_trip: Duration,
+    },
 }
 
 /// The current connection to a node, with its request counters and the latest node check.
@@ -72,10 +83,13 @@ pub(super) struct Session {
     pub(super) received: u64,
     /// When the most recent request with a reply was made, or when the connection opened.
     pub(super) worked_at: Instant,
-    /// Whether the connection is stale, and the connection task is about to replace it.
-    pub(super) is_abandoned: bool,
+    pub(super) doubt: Option<Doubt>,
+    /// The failure of all new requests while the connection is silent (invariant 6).
+    pub(super) silence: Option<Failure>,
+    /// Set from a timeout until a reply arrives in time. Replies are timed only in that period.
+    pub(super) lateness: Option<Lateness>,
     /// The longest timeout of any request queued on this connection.
-    time_limit: Duration,
+    pub(super) time_limit: Duration,
 }
 
 impl Session {
@@ -106,7 +120,9 @@ impl Session {
             sent: 0,
             received: 0,
             worked_at: now,
-            is_abandoned: false,
+            doubt: None,
+            silence: None,
+            lateness: None,
             time_limit: Duration::ZERO,
         }
     }
@@ -137,12 +153,16 @@ impl Session {
             && !self.check.view.is_untracked()
             && self.check.eligibility.may_grant()
             && !self.is_paused
+            && self.silence.is_none()
             && !self.connection.invalidations.refuses_listeners()
             && !self.is_full()
     }
 
     /// Returns the reason why `request` must not be sent, or `None` if it may be sent.
     pub(super) fn refusal(&self, request: &NodeRequest) -> Option<Failure> {
+        if let Some(failure) = &self.silence {
+            return Some(failure.clone());
+        }
         if self.is_paused && !Pause::allows(request.verb) {
             return Some(self.refusal_during_pause());
         }
@@ -192,6 +212,9 @@ impl Session {
 
     /// Returns the status of the node `name`, which has this session.
     pub(super) fn status(&self, name: &Arc<str>, now: impl Fn() -> Instant) -> NodeStatus {
+        if let Some(failure) = &self.silence {
+            return NodeStatus::Down(NodeError::new(name, failure.clone()));
+        }
         let eligibility = &self.check.eligibility;
         if let Some(objection) = self.connection.objection().filter(|_| eligibility.may_grant()) {
             return NodeStatus::Down(NodeError::new(name, objection));
@@ -241,14 +264,6 @@ impl Session {
     pub(super) fn announce_lock_use(&mut self, client_name: &str) {
         self.is_newcomer = false;
         self.connection.rename(client_name);
-    }
-
-    /// Returns the connection's progress, or `None` if no request is waiting for a reply.
-    pub(super) fn progress(&self) -> Option<Progress> {
-        if self.is_idle() {
-            return None;
-        }
-        Some(Progress { received: self.received, longest_timeout: self.time_limit })
     }
 
     pub(super) fn has_received_reply(&self) -> bool {

@@ -23,7 +23,7 @@ use crate::runtime::event_loop::WriteCoalescer;
 
 /// The maximum size of one answer. That of the largest supported group has about 40 kB.
 const MAX_ANSWER_BYTES: usize = 256 << 10;
-/// How long a witness has to answer on a stale connection before a new one is opened.
+/// How long a witness has to answer on a stale connection before it is also asked on a new one.
 const STALE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// An open connection to a witness. It performs I/O only while a question is being asked.
@@ -49,19 +49,44 @@ pub(crate) async fn ask(
     contact: Option<Contact>,
 ) -> Result<(Contact, Answer), Failure> {
     let abort = Abort::default();
-    let answered = async {
+    in_time(group, &abort, ask_without_timeout(group, endpoint, contact, abort.clone())).await
+}
+
+/// Like [`ask`], but a question that times out stays open while it is repeated on a new connection.
+pub(crate) async fn ask_with_fallback(
+    group: &Group,
+    endpoint: &Endpoint,
+    contact: Option<Contact>,
+) -> Result<(Contact, Answer), Failure> {
+    let is_stale = contact.as_ref().is_some_and(|contact| contact.is_stale(group.clock.now()));
+    let fallback = async {
+        sleep(&*group.clock, if is_stale { STALE_TIMEOUT } else { CONNECT_TIMEOUT }).await;
+        Box::pin(ask(group, endpoint, None)).await
+    };
+    tokio::select! {
+        biased;
+        result = ask_without_timeout(group, endpoint, contact, Abort::default()) => result,
+        result = fallback => result,
+    }
+}
+
+async fn ask_without_timeout(
+    group: &Group,
+    endpoint: &Endpoint,
+    contact: Option<Contact>,
+    abort: Abort,
+) -> Result<(Contact, Answer), Failure> {
+    if let Some(mut contact) = contact {
+        contact.asked_at = group.clock.now();
         // After a failure, try a new connection. The witness may have closed this one while it was
         // idle, or may now require a password.
-        if let Some(mut contact) = contact
-            && let Ok(answer) = contact.ask_again(group, endpoint).await
-        {
+        if let Ok(answer) = contact.ask(group, endpoint, None).await {
             return Ok((contact, answer));
         }
-        let mut contact = Contact::open(group, endpoint, abort.clone()).await?;
-        let answer = contact.log_in_and_ask(group, endpoint).await?;
-        Ok((contact, answer))
-    };
-    in_time(group, &abort, answered).await
+    }
+    let mut contact = Contact::open(group, endpoint, abort).await?;
+    let answer = contact.log_in_and_ask(group, endpoint).await?;
+    Ok((contact, answer))
 }
 
 /// Checks that something at `endpoint` replies to a command. An error counts as a reply. Returns
@@ -109,16 +134,8 @@ impl Contact {
         Ok(Self { pipeline, driver, memory: sentinel::Memory::default(), asked_at, traits: None })
     }
 
-    /// Asks a further question on this connection.
-    async fn ask_again(&mut self, group: &Group, endpoint: &Endpoint) -> Result<Answer, Failure> {
-        let now = group.clock.now();
-        let is_stale = now.saturating_duration_since(self.asked_at) >= STALE_AFTER;
-        self.asked_at = now;
-        tokio::select! {
-            biased;
-            answer = self.ask(group, endpoint, None) => answer,
-            () = sleep(&*group.clock, STALE_TIMEOUT), if is_stale => Err(NodeErrorKind::NoAnswer.into()),
-        }
+    fn is_stale(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.asked_at) >= STALE_AFTER
     }
 
     /// Asks the first question on a new connection.
@@ -214,7 +231,7 @@ async fn sentinel_login(
             None => group.credentials.get().await,
         };
     };
-    let (_, password) = group.credentials.call(Arc::clone(callback)).await?;
+    let (_, password) = callback.call(&group.credentials.node).await?;
     Ok(from_url.cloned().unwrap_or_default().set_password(password))
 }
 

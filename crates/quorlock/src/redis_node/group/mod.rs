@@ -59,7 +59,7 @@ use crate::error::Failure;
 use crate::observe::EventSink;
 use crate::redis_node::address::group::{Endpoint, GroupAddress};
 use crate::redis_node::address::{Address, Server};
-use crate::redis_node::wire::credentials::{AskCredentials, Credentials};
+use crate::redis_node::wire::credentials::{Credentials, SharedCallback};
 use crate::redis_node::wire::transport::Connector;
 use crate::runtime::clock::Clock;
 use crate::runtime::lock;
@@ -75,7 +75,7 @@ pub(crate) struct Group {
     connector: Arc<dyn Connector>,
     credentials: Credentials,
     /// The source of the sentinels' password, if it is not in the URL.
-    sentinel_credentials: Option<AskCredentials>,
+    sentinel_credentials: Option<Arc<SharedCallback>>,
     clock: Arc<dyn Clock>,
     events: EventSink,
     state: Mutex<State>,
@@ -102,7 +102,7 @@ struct State {
 pub(crate) struct Services {
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) credentials: Credentials,
-    pub(crate) sentinel_credentials: Option<AskCredentials>,
+    pub(crate) sentinel_credentials: Option<Arc<SharedCallback>>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) events: EventSink,
 }
@@ -192,6 +192,13 @@ impl Group {
         state.confirmations.record(began, now, outcome);
         state.is_roll_call_due = false;
         drop(state);
+        self.wake_waiting();
+    }
+
+    /// Reports that the roll call in progress is overdue.
+    fn report_overdue(&self, why: Failure) {
+        let now = self.clock.now();
+        lock(&self.state).confirmations.record_overdue(now, why);
         self.wake_waiting();
     }
 

@@ -157,6 +157,12 @@ impl<'a> RollCall<'a> {
         self.heard.contains_key(endpoint)
     }
 
+    /// Returns whether more than half of the relevant `addresses` have yet to reply.
+    pub(crate) fn awaits_most_of(&self, addresses: &BTreeSet<Endpoint>) -> bool {
+        let relevant = || addresses.iter().filter(|it| self.is_relevant(it));
+        relevant().filter(|it| !self.has_heard(it)).count() * 2 > relevant().count()
+    }
+
     /// Records the result of a question that was sent during this roll call.
     pub(crate) fn record(&mut self, endpoint: Endpoint, result: Result<Answer, Failure>) {
         let id = result.as_ref().map(|answer| answer.id.clone()).map_err(Failure::clone);

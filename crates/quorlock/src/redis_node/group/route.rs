@@ -119,6 +119,12 @@ impl Route {
         result.map_err(|failure| self.blame_primary(gate, failure))
     }
 
+    /// Like [`conclude`](Self::conclude), for an attempt that is overdue.
+    pub(crate) fn explain(&self, failure: Failure) -> Failure {
+        let Some(gate) = &self.gate else { return failure };
+        gate.closed().unwrap_or_else(|| self.blame_primary(gate, failure))
+    }
+
     fn blame_primary(&self, gate: &Gate, failure: Failure) -> Failure {
         let reason = failure.reason();
         if let Some(endpoint) = self.reached.get() {

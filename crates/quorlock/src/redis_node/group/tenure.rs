@@ -58,6 +58,8 @@ pub(crate) struct Confirmations {
     confirmed: Option<(Instant, Primary)>,
     /// When the most recent roll call ended, and why it failed, if it did.
     failed: Option<(Instant, Failure)>,
+    /// Whether `failed` belongs to a roll call that has timed out, but may still succeed.
+    is_overdue: bool,
 }
 
 /// The decision on data that was read from the primary of a tenure.
@@ -79,6 +81,7 @@ impl Confirmations {
         outcome: Result<Primary, Failure>,
     ) {
         self.latest = Some(began);
+        self.is_overdue = false;
         match outcome {
             Ok(primary) => {
                 self.confirmed = Some((began, primary));
@@ -86,6 +89,13 @@ impl Confirmations {
             }
             Err(failure) => self.failed = Some((ended, failure)),
         }
+    }
+
+    /// Records that a roll call has timed out, but continues. Connection attempts then fail, while
+    /// data that is being held back keeps waiting.
+    pub(crate) fn record_overdue(&mut self, now: Instant, why: Failure) {
+        self.failed = Some((now, why));
+        self.is_overdue = true;
     }
 
     pub(crate) fn needs_refresh(&self, now: Instant) -> bool {
@@ -122,6 +132,7 @@ impl Confirmations {
             Some((began, _)) if read_at.saturating_duration_since(began) <= COVERAGE => {
                 Some(Ruling::Counts)
             }
+            _ if self.is_overdue => None,
             _ => self.failure_since(read_at).map(Ruling::Unconfirmed),
         }
     }

@@ -16,7 +16,7 @@ use futures::{FutureExt, StreamExt};
 use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::observe::Event;
 use crate::redis_node::address::group::{Endpoint, GroupKind};
-use crate::redis_node::group::contact::{Contact, ask};
+use crate::redis_node::group::contact::{Contact, ask_with_fallback};
 use crate::redis_node::group::objection::Nominations;
 use crate::redis_node::group::roll_call::{Answer, RollCall, Roster};
 use crate::redis_node::group::tenure::{Primary, REFRESH};
@@ -24,8 +24,8 @@ use crate::redis_node::group::{Group, seeds};
 use crate::runtime::clock::sleep;
 use crate::runtime::lock;
 
-/// How long a roll call waits for a majority. This is less than the timeout of a connection
-/// attempt, so that the attempt can report which witnesses did not answer.
+/// How long a roll call waits for a majority before it reports a failure. This is less than the
+/// timeout of a connection attempt, so that the attempt can report which witnesses did not answer.
 const ROLL_CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a roll call waits for a majority before it also asks every address of the seeds.
 const LOOKUP_DELAY: Duration = Duration::from_millis(100);
@@ -144,7 +144,15 @@ impl<'a> Witnesses<'a> {
                     roll_call.add_seeds(found);
                 }
                 () = &mut lookup_delay, if !is_lookup_due => is_lookup_due = true,
-                () = &mut timeout => break addresses,
+                () = &mut timeout => {
+                    // If most witnesses have replied, asking them again is the better chance.
+                    // Otherwise, a new roll call would only wait for the same questions.
+                    if !roll_call.awaits_most_of(&addresses) {
+                        break addresses;
+                    }
+                    group.report_overdue(self.failure(roll_call, &addresses, has_looked_up));
+                    timeout.set(sleep(&*group.clock, ROLL_CALL_TIMEOUT));
+                }
             }
         };
         self.idle.retain(|endpoint, _| addresses.contains(endpoint));
@@ -235,7 +243,7 @@ impl<'a> Witnesses<'a> {
         let contact = self.idle.remove(&endpoint);
         self.busy.insert(endpoint.clone());
         self.questions.push(Box::pin(async move {
-            let result = ask(group, &endpoint, contact).await;
+            let result = ask_with_fallback(group, &endpoint, contact).await;
             (endpoint, result)
         }));
     }

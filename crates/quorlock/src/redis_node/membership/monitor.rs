@@ -70,9 +70,9 @@ impl Monitor {
     /// Repeats the node check on the current `connection` whenever the membership record changes,
     /// the pause or the quarantine expires, or a periodic check is due.
     ///
-    /// Resolves when the connection has to be replaced, because the check timed out or the server
-    /// is a replica. After a failover, the node's name leads to another server, but the connection
-    /// to the old server could stay open for a long time.
+    /// Resolves when the connection has to be replaced, because the server is a replica. After a
+    /// failover, the node's name leads to another server, but the connection to the old server
+    /// could stay open for a long time.
     pub(crate) async fn keep_checked(&self, connection: &Connection) -> NodeErrorKind {
         let node = &self.node;
         if self.checker.is_none() {
@@ -95,7 +95,7 @@ impl Monitor {
             tokio::select! {
                 biased;
                 _ = self.check(CheckReason::Recheck) => {}
-                () = node.sleep(CONNECT_TIMEOUT) => return NodeErrorKind::NoAnswer,
+                never = self.watch_for_silence() => match never {},
             }
             if node.latest_check().is_some_and(|latest| latest.eligibility.is_replica()) {
                 self.wait_briefly_for_replies().await;
@@ -104,9 +104,20 @@ impl Monitor {
         }
     }
 
+    /// Tells the connection task if a check gets no replies. That task only times lock requests.
+    async fn watch_for_silence(&self) -> Infallible {
+        loop {
+            let before = self.node.replies();
+            self.node.sleep(CONNECT_TIMEOUT).await;
+            if self.node.replies() == before {
+                self.node.suspect();
+            }
+        }
+    }
+
     async fn wait_briefly_for_replies(&self) {
         for _ in 0..REPLICA_WAITS {
-            if self.node.progress().is_none() {
+            if self.node.is_idle() {
                 return;
             }
             self.node.sleep(REPLICA_WAIT).await;
@@ -179,7 +190,7 @@ impl Monitor {
     /// still based on the previous result.
     pub(super) async fn check_now(&self, reason: CheckReason<'_>) -> bool {
         let is_eligible = self.check(reason).await;
-        if let Ok((connection, _)) = self.node.connection() {
+        if let Some(connection) = self.node.open_connection() {
             connection.invalidations.request_check();
         }
         is_eligible
@@ -189,7 +200,7 @@ impl Monitor {
     /// may grant new locks.
     async fn check(&self, reason: CheckReason<'_>) -> bool {
         let Some(checker) = &self.checker else { return true };
-        let Ok((connection, _)) = self.node.connection() else { return false };
+        let Some(connection) = self.node.open_connection() else { return false };
         let check = checker.check(&connection, &self.node, reason).await;
         self.node.store_check(&connection, check)
     }

@@ -1,14 +1,17 @@
 //! Provides the username and password for each new connection to a node.
 
 use std::error::Error as StdError;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use futures::FutureExt;
 use futures::channel::oneshot;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Shared};
 use redis::RedisConnectionInfo;
 
 use crate::error::{Failure, NodeErrorKind};
-use crate::runtime::clock::Spawner;
+use crate::quorum::node::LONGEST_CONNECT;
+use crate::runtime::clock::{Clock, Spawner, sleep};
+use crate::runtime::lock;
 
 /// A callback that returns the username and password for a node; see
 /// [`Builder::credentials`](crate::Builder::credentials).
@@ -21,11 +24,9 @@ pub(crate) type AskCredentials = Arc<
 /// The sources of one node's login settings.
 #[derive(Clone)]
 pub(crate) struct Credentials {
-    /// The node's name, which is passed to the callback.
     pub(crate) node: Arc<str>,
     pub(crate) from_url: RedisConnectionInfo,
-    pub(crate) callback: Option<AskCredentials>,
-    pub(crate) spawner: Arc<dyn Spawner>,
+    pub(crate) callback: Option<Arc<SharedCallback>>,
 }
 
 impl Credentials {
@@ -34,7 +35,7 @@ impl Credentials {
     pub(crate) async fn get(&self) -> Result<RedisConnectionInfo, Failure> {
         let login = self.from_url.clone();
         let Some(callback) = &self.callback else { return Ok(login) };
-        let (user, password) = self.call(Arc::clone(callback)).await?;
+        let (user, password) = callback.call(&self.node).await?;
         let login = match user.as_str() {
             "" if login.username().is_none() => login,
             "" => login.set_username("default"),
@@ -42,22 +43,69 @@ impl Credentials {
         };
         Ok(login.set_password(password))
     }
+}
+
+/// A call of the callback, which yields the username and password.
+type Call = Shared<oneshot::Receiver<Result<(String, String), Failure>>>;
+
+/// Lets the concurrent connection attempts of one node share a call of the callback.
+///
+/// The call outlives the attempt that started it. A provider that is slow only until it has cached
+/// a token would otherwise never get that far.
+pub(crate) struct SharedCallback {
+    callback: AskCredentials,
+    clock: Arc<dyn Clock>,
+    spawner: Arc<dyn Spawner>,
+    latest: Mutex<Option<Call>>,
+}
+
+impl SharedCallback {
+    pub(crate) fn new(
+        callback: AskCredentials,
+        clock: &Arc<dyn Clock>,
+        spawner: &Arc<dyn Spawner>,
+    ) -> Self {
+        let clock = Arc::clone(clock);
+        let spawner = Arc::clone(spawner);
+        Self { callback, clock, spawner, latest: Mutex::new(None) }
+    }
+
+    /// Returns the result of the call in progress, or of a new call if there is none.
+    pub(crate) async fn call(&self, node: &Arc<str>) -> Result<(String, String), Failure> {
+        let call = {
+            let mut latest = lock(&self.latest);
+            // The credentials from a finished call may have expired since.
+            latest.take_if(|call| call.clone().now_or_never().is_some());
+            latest.get_or_insert_with(|| self.start(Arc::clone(node))).clone()
+        };
+        call.await.unwrap_or_else(|_| {
+            Err(Failure::with_source(NodeErrorKind::Down, "the credentials callback panicked"))
+        })
+    }
 
     /// Runs the callback in a separate task, because it may be slow or panic, and the current task
     /// serves all nodes.
-    pub(crate) async fn call(&self, callback: AskCredentials) -> Result<(String, String), Failure> {
+    fn start(&self, node: Arc<str>) -> Call {
         let (mut sender, reply) = oneshot::channel();
-        let node = Arc::clone(&self.node);
+        let callback = Arc::clone(&self.callback);
+        let clock = Arc::clone(&self.clock);
         self.spawner.spawn(Box::pin(async move {
             let reply = tokio::select! {
                 biased;
-                reply = callback(&node) => reply,
-                // The connection attempt has timed out or been abandoned.
+                reply = callback(&node) => {
+                    reply.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))
+                }
+                () = sleep(&*clock, LONGEST_CONNECT) => Err(timed_out()),
+                // The handle has been dropped.
                 () = sender.cancellation() => return,
             };
             drop(sender.send(reply));
         }));
-        let reply = reply.await.unwrap_or_else(|_| Err("the credentials callback panicked".into()));
-        reply.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))
+        reply.shared()
     }
+}
+
+fn timed_out() -> Failure {
+    let why = format!("the `credentials` callback did not return within {LONGEST_CONNECT:?}");
+    Failure::with_source(NodeErrorKind::Down, why)
 }

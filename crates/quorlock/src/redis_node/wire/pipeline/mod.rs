@@ -10,6 +10,7 @@ pub(crate) mod decoder;
 use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
@@ -36,6 +37,7 @@ pub(crate) struct Pipeline<R> {
     queue: Mutex<SendQueue<R>>,
     /// Wakes the driver.
     driver: AtomicWaker,
+    command_replies: AtomicU64,
 }
 
 impl<R: Batchable> Pipeline<R> {
@@ -89,6 +91,11 @@ impl<R: Batchable> Pipeline<R> {
         replies
     }
 
+    /// Returns how many commands, as opposed to requests, have received a reply.
+    pub(crate) fn command_replies(&self) -> u64 {
+        self.command_replies.load(Ordering::Relaxed)
+    }
+
     /// Closes the current batch of releases, so that everything queued so far is sent before
     /// anything that is queued later.
     pub(crate) fn close_batch(&self) {
@@ -138,7 +145,11 @@ impl<R: Batchable> Driver<R> {
         on_push: impl Fn(PushInfo) + Send + 'static,
     ) -> (Arc<Pipeline<R>>, Self) {
         let queue = Mutex::new(SendQueue::new());
-        let pipeline = Arc::new(Pipeline { queue, driver: AtomicWaker::new() });
+        let pipeline = Arc::new(Pipeline {
+            queue,
+            driver: AtomicWaker::new(),
+            command_replies: AtomicU64::new(0),
+        });
         let driver = Self {
             wire,
             pipeline: Arc::clone(&pipeline),
@@ -203,8 +214,11 @@ impl<R: Batchable> Driver<R> {
                     Some(Awaited::Several(count)) => {
                         received += self.receive_part(count, reply, receive);
                     }
-                    // The caller may have stopped waiting.
-                    Some(Awaited::Command(caller)) => drop(caller.send(Ok(reply))),
+                    Some(Awaited::Command(caller)) => {
+                        self.pipeline.command_replies.fetch_add(1, Ordering::Relaxed);
+                        // The caller may have stopped waiting.
+                        drop(caller.send(Ok(reply)));
+                    }
                     None => break unsolicited_reply(),
                 },
                 Poll::Ready(Err(error)) => break error,

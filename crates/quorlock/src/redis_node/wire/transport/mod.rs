@@ -39,6 +39,7 @@ use crate::runtime::lock;
 pub(crate) const DOWN_BEHIND_PROXY: &str =
     "the server may be down behind a proxy or a published container port";
 const NO_DNS_REPLY: &str = "the DNS lookup of the host name has not finished";
+const NO_CREDENTIALS: &str = "the `credentials` callback has not returned yet";
 #[cfg(feature = "tls")]
 const NO_TLS_REPLY: &str =
     "no reply to the TLS handshake; if the server does not support TLS, use a `redis://` URL";
@@ -103,17 +104,23 @@ impl Abort {
         self.is_set.store(true, Ordering::SeqCst);
     }
 
+    pub(crate) fn clear(&self) {
+        self.is_set.store(false, Ordering::SeqCst);
+    }
+
     fn is_set(&self) -> bool {
         self.is_set.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn is_looking_up(&self) -> bool {
-        matches!(*lock(&self.step), Step::Lookup)
+    /// Returns whether the connection attempt is held up before it has contacted the server.
+    pub(crate) fn is_preparing(&self) -> bool {
+        matches!(*lock(&self.step), Step::Credentials | Step::Lookup)
     }
 
     /// Returns the failure for a connection attempt that has timed out, which names its last step.
     pub(crate) fn timeout_failure(&self) -> Failure {
         let detail = match *lock(&self.step) {
+            Step::Credentials => Cause::SlowCredentials.described_as(NO_CREDENTIALS),
             Step::Lookup => Cause::SlowLookup.described_as(NO_DNS_REPLY),
             #[cfg(feature = "tls")]
             Step::Tls => Cause::WrongScheme.described_as(NO_TLS_REPLY),
@@ -123,7 +130,7 @@ impl Abort {
     }
 
     /// Awaits `work`. If that is canceled, `step` remains the attempt's last step.
-    async fn during<T>(&self, step: Step, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn during<T>(&self, step: Step, work: impl Future<Output = T>) -> T {
         *lock(&self.step) = step;
         let output = work.await;
         *lock(&self.step) = Step::Other;
@@ -133,7 +140,8 @@ impl Abort {
 
 /// What a connection attempt is waiting for.
 #[derive(Clone, Copy, Debug, Default)]
-enum Step {
+pub(crate) enum Step {
+    Credentials,
     Lookup,
     /// A plaintext server never responds to a TLS handshake, because it waits for the end of a line.
     #[cfg(feature = "tls")]

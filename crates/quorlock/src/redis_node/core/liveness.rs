@@ -1,0 +1,139 @@
+//! Tracks whether an open connection still delivers replies, and how late they are.
+//!
+//! `connect/silence.rs` decides when a connection is silent (invariant 6 in `redis_node/mod.rs`).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::error::{Cause, Failure, NodeErrorKind};
+use crate::observe::Event;
+use crate::quorum::node::{CONNECT_TIMEOUT, STALE_AFTER};
+use crate::redis_node::core::session::{Doubt, Lateness, Session};
+use crate::redis_node::core::{Link, NodeCore, NodeState};
+use crate::redis_node::protocol::reply::Outcome;
+use crate::redis_node::wire::in_flight::InFlight;
+use crate::runtime::clock::saturating_add;
+use crate::runtime::lock;
+
+impl NodeCore {
+    /// Returns the number of replies of any kind that have arrived on the current connection.
+    pub(crate) fn replies(&self) -> u64 {
+        let state = lock(&self.state);
+        state.session().map_or(0, |it| it.received + it.connection.pipeline.command_replies())
+    }
+
+    /// Returns the longest timeout of any request on the current connection so far.
+    pub(crate) fn longest_timeout(&self) -> Duration {
+        lock(&self.state).session().map_or(Duration::ZERO, |session| session.time_limit)
+    }
+
+    /// Records that a request has timed out, and returns its failure.
+    pub(crate) fn note_timeout(&self) -> Failure {
+        let now = self.clock.now();
+        if let Link::Up(session) = &mut lock(&self.state).link
+            && let Lateness::Measured { at, round_trip } =
+                *session.lateness.get_or_insert(Lateness::Unknown)
+            && now < saturating_add(at, STALE_AFTER)
+        {
+            let why = format!("slow, its latest reply took {} ms", round_trip.as_millis());
+            let why = Cause::SlowReplies.described_as(why);
+            return Failure::with_source(NodeErrorKind::NoAnswer, why);
+        }
+        NodeErrorKind::NoAnswer.into()
+    }
+
+    /// Asks the connection task to treat the connection as silent.
+    pub(crate) fn suspect(&self) {
+        if let Link::Up(session) = &mut lock(&self.state).link {
+            session.doubt.get_or_insert(Doubt::Suspected);
+        }
+        self.doubted.notify_waiters();
+    }
+
+    /// Like [`suspect`](Self::suspect), but only if the connection is stale and still in use.
+    /// Returns whether it is.
+    pub(crate) fn suspect_if_stale(&self) -> bool {
+        let now = self.clock.now();
+        let mut state = lock(&self.state);
+        let Link::Up(session) = &mut state.link else { return false };
+        let is_stale = now.saturating_duration_since(session.worked_at) >= STALE_AFTER;
+        if !is_stale || session.silence.is_some() {
+            return false;
+        }
+        session.doubt = Some(Doubt::Suspected);
+        state.stale_at = Some(now);
+        drop(state);
+        self.doubted.notify_waiters();
+        true
+    }
+
+    pub(crate) fn had_stale_connection(&self) -> bool {
+        let stale_at = lock(&self.state).stale_at;
+        stale_at.is_some_and(|at| self.clock.now() < saturating_add(at, CONNECT_TIMEOUT))
+    }
+
+    /// Has the connection task close the silent connection, if there is one, and waits for that.
+    pub(crate) async fn close_silent_connection(&self) {
+        loop {
+            let changed = self.link_changed.notified();
+            match &mut lock(&self.state).link {
+                Link::Up(session) => session.doubt = Some(Doubt::Replaced),
+                _ => return,
+            }
+            self.doubted.notify_waiters();
+            changed.await;
+        }
+    }
+
+    /// Resolves when there is this `doubt` about the current connection.
+    pub(crate) async fn doubted(&self, doubt: Doubt) {
+        loop {
+            let doubted = self.doubted.notified();
+            if lock(&self.state).session().is_some_and(|session| session.doubt == Some(doubt)) {
+                return;
+            }
+            doubted.await;
+        }
+    }
+
+    /// Puts a connection that was silent or suspected back in use, because a reply has arrived.
+    pub(crate) fn mark_alive(&self) {
+        let now = self.clock.now();
+        let mut state = lock(&self.state);
+        let was_reported_down = state.is_reported_down();
+        let NodeState { link: Link::Up(session), outbox, .. } = &mut *state else { return };
+        let was_silent = session.silence.take().is_some();
+        session.doubt = None;
+        session.worked_at = now;
+        let owed = self.send_pending(session, outbox.take_unsent(now));
+        let eligibility = session.check.eligibility.clone();
+        let eviction_policy = session.check.eviction_policy.clone();
+        drop(state);
+
+        self.link_changed.notify_waiters();
+        self.recovered.notify_waiters();
+        if was_silent && self.is_urgent() {
+            self.renew_held_locks();
+        }
+        if was_reported_down {
+            self.events.emit(|| Event::NodeConnected { node: Arc::clone(&self.name), owed });
+            self.report_eligibility(None, &eligibility);
+            self.report_eviction(None, eviction_policy.as_deref());
+        }
+    }
+}
+
+impl Session {
+    /// Measures the round trip of the newest request in `arrived`.
+    #[cold]
+    pub(super) fn time_replies(&mut self, arrived: &[(InFlight, Outcome)], now: Instant) {
+        // A release may have waited in the outbox.
+        let Some((newest, _)) = arrived.iter().rfind(|(sent, _)| sent.release.is_none()) else {
+            return;
+        };
+        let request = newest.to.request();
+        let round_trip = now.saturating_duration_since(request.asked);
+        let is_late = round_trip >= request.time_limit;
+        self.lateness = is_late.then_some(Lateness::Measured { at: now, round_trip });
+    }
+}

@@ -1,0 +1,48 @@
+//! Tests a group whose primary and witnesses all reply late.
+
+use std::sync::Arc;
+
+use quorlock::Redlock;
+use tokio::time::timeout;
+
+use super::scripted::{World, ready};
+use crate::support::MS;
+
+/// Returns a handle with the default request timeout.
+async fn handle(world: &World, ttl: u32) -> Redlock {
+    let builder = Redlock::builder(["redis+sentinel://w0/main"]).ttl(ttl * MS).max_ttl(ttl * MS);
+    ready(builder.connector(Arc::new(world.clone()))).await
+}
+
+fn set_round_trip(world: &World, millis: u32) {
+    world.net.relay("p0").slow(millis * MS / 2);
+    world.change(0..3, |it| it.delay = millis * MS);
+}
+
+/// With the longest TTL, the connections to the witnesses are stale at every renewal.
+#[tokio::test(start_paused = true)]
+async fn a_lock_on_a_group_survives_round_trips_of_a_tenth_of_its_ttl_up_to_two_seconds() {
+    for (ttl, round_trip) in [
+        (3_000, 300),
+        (10_000, 600),
+        (10_000, 1_000),
+        (12_000, 1_200),
+        (20_000, 2_000),
+        (55_000, 2_000),
+    ] {
+        let world = World::new(3);
+        let guard = handle(&world, ttl).await.lock("a").await.unwrap();
+        set_round_trip(&world, round_trip);
+        assert!(timeout(4 * ttl * MS, guard.lost()).await.is_err(), "{round_trip} ms, TTL {ttl}");
+        assert_eq!(world.net.relay("p0").connections(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a6_a_group_does_not_get_longer_attempts() {
+    let world = World::new(3);
+    let redlock = handle(&world, 10_000).await;
+    set_round_trip(&world, 600);
+    let error = redlock.lock("a").await.unwrap_err().to_string();
+    assert!(error.contains("replies are slow"), "{error}");
+}
