@@ -13,6 +13,8 @@ pub enum Action {
         membership: usize,
         /// The minimum fencing token that the client proposes.
         proposal: u8,
+        /// The client's TTL, in ticks, or 0 if the world has no clock.
+        ttl: u8,
     },
     /// A fenced attempt wins its first round. The highest granted counter becomes the candidate
     /// token, and nodes with lower counters are sent a request to confirm it.
@@ -160,8 +162,11 @@ impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = attempt;
         match *self {
-            Self::Begin { attempt, membership: list, proposal } => {
+            Self::Begin { attempt, membership: list, proposal, ttl } => {
                 write!(f, "{} starts with node list {}", name(attempt), membership(list))?;
+                if ttl > 1 {
+                    write!(f, " and a TTL of {ttl} ticks")?;
+                }
                 if proposal > 0 { write!(f, " and proposes token {proposal}") } else { Ok(()) }
             }
             Self::Win { attempt, granted_by } => {

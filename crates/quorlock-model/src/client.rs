@@ -18,10 +18,6 @@ pub struct Clients<'a> {
 }
 
 impl Clients<'_> {
-    fn ttl(&self) -> u8 {
-        self.world.max_ttl()
-    }
-
     fn members(&self, state: &State, a: usize) -> NodeSet {
         self.world.memberships[usize::from(state.attempts[a].membership)]
     }
@@ -29,7 +25,14 @@ impl Clients<'_> {
     /// Starts an attempt's validity period and sends its acquire request to all nodes.
     ///
     /// Attempts are interchangeable, so they always start in index order.
-    pub fn begin(&self, state: &mut State, a: usize, membership: usize, proposal: u8) -> bool {
+    pub fn begin(
+        &self,
+        state: &mut State,
+        a: usize,
+        membership: usize,
+        proposal: u8,
+        ttl: u8,
+    ) -> bool {
         let is_next = a == 0 || state.attempts[a - 1].phase != Phase::Waiting;
         if state.attempts[a].phase != Phase::Waiting || !is_next {
             return false;
@@ -38,7 +41,7 @@ impl Clients<'_> {
         let attempt = &mut state.attempts[a];
         attempt.phase = Phase::Acquiring;
         (attempt.membership, attempt.proposal, attempt.floor) = (membership as u8, proposal, floor);
-        (attempt.left, attempt.extends) = (self.ttl(), self.world.extends);
+        (attempt.ttl, attempt.left, attempt.extends) = (ttl, ttl, self.world.extends);
         for n in self.world.memberships[membership].iter() {
             state.nodes[n].exchanges[a].acquire = Acquire::InFlight;
         }
@@ -111,7 +114,7 @@ impl Clients<'_> {
             // Leave the request in flight, because this step may also represent a renewal from an
             // earlier round.
             Message::ExtendReplyLost
-                if exchange.extend == Extend::InFlight && self.world.third() > 0 =>
+                if exchange.extend == Extend::InFlight && attempt.third() > 0 =>
             {
                 if !self.rules.baselines_survive {
                     node.exchanges[a].confirmed_ttl = 0;
@@ -120,10 +123,10 @@ impl Clients<'_> {
             }
             Message::Repair if exchange.repair > 0 || may_repair => {
                 let is_done = node.repair(a, exchange.repair, self.counter_floor(attempt.token));
-                let is_in_time = is_done && attempt.left > self.world.third();
+                let is_in_time = is_done && attempt.left > attempt.third();
                 node.exchanges[a].repair = 0;
                 node.exchanges[a].confirmed_ttl =
-                    if is_in_time { self.confirmed_ttl(attempt.left) } else { 0 };
+                    if is_in_time { attempt.confirmed_ttl(attempt.left) } else { 0 };
                 is_done
             }
             Message::Release if attempt.phase == Phase::Ended && node.holds(a) => {
@@ -143,10 +146,10 @@ impl Clients<'_> {
         let (attempt, node) = (state.attempts[a], &mut state.nodes[n]);
         let proposal = self.world.fenced.map(|_| attempt.proposal);
         let who = (a, attempt.membership);
-        let Some(counter) = node.acquire(who, self.ttl(), proposal, self.rules) else {
+        let Some(counter) = node.acquire(who, attempt.ttl, proposal, self.rules) else {
             // A quarantined node may still set the key. Without renewals, such a key could only
             // block other clients, so it is not modeled.
-            let is_set = self.world.extends > 0 && node.acquire_uncounted(a, self.ttl());
+            let is_set = self.world.extends > 0 && node.acquire_uncounted(a, attempt.ttl);
             node.exchanges[a].acquire = if is_set { Acquire::Idle } else { Acquire::InFlight };
             return is_set;
         };
@@ -187,7 +190,7 @@ impl Clients<'_> {
         };
         let counts = is_kept && !is_void;
         exchange.confirmed_ttl =
-            if counts { self.confirmed_ttl(attempt.round.unwrap_or(attempt.left)) } else { 0 };
+            if counts { attempt.confirmed_ttl(attempt.round.unwrap_or(attempt.left)) } else { 0 };
         if !is_kept && !self.rules.repair_proven {
             if !node.repair(a, attempt.requested_ttl, token) {
                 return false;
@@ -208,15 +211,9 @@ impl Clients<'_> {
     /// In that case, the node may have granted the lock to another client just before, and then
     /// lost that client's key.
     fn may_be_late(&self, attempt: Attempt, confirmed_ttl: u8, found: u8) -> bool {
-        let third = self.world.third();
+        let third = attempt.third();
         let is_unknown = self.rules.late_keys_void && third > 0 && confirmed_ttl == 0;
         is_unknown && attempt.left <= third && found > attempt.left + third
-    }
-
-    /// Returns the confirmed TTL to record for a key. In worlds where confirmations have no effect,
-    /// this is always 0.
-    fn confirmed_ttl(&self, left: u8) -> u8 {
-        if self.world.third() > 0 { left } else { 0 }
     }
 
     /// Applies one of the client's local decisions.
@@ -224,7 +221,7 @@ impl Clients<'_> {
         match what {
             Client::Acquired => self.finish_acquire(state, a),
             Client::End => self.end(state, a),
-            Client::Extend => self.extend(state, a, self.ttl()),
+            Client::Extend => self.extend(state, a, state.attempts[a].ttl),
             Client::RepairOnly => {
                 self.world.has_repair_only_rounds && self.extend(state, a, state.attempts[a].left)
             }
@@ -243,7 +240,7 @@ impl Clients<'_> {
         // The library checks the clock again here. In the model, an attempt whose time has run out
         // has already ended.
         let is_won = votes >= self.world.needed(usize::from(attempt.membership));
-        if attempt.phase != phase || !is_won || self.is_slow(attempt.left, self.ttl()) {
+        if attempt.phase != phase || !is_won || self.is_slow_attempt(attempt) {
             return false;
         }
         let token = if self.world.fenced.is_some() { attempt.highest } else { 1 };
@@ -252,7 +249,7 @@ impl Clients<'_> {
         state.attempts[a].token = token;
         state.last = a as u8 + 1;
         let confirmed_ttl =
-            if self.world.extends > 0 { self.confirmed_ttl(attempt.left) } else { 0 };
+            if self.world.extends > 0 { attempt.confirmed_ttl(attempt.left) } else { 0 };
         for node in &mut state.nodes {
             let exchange = &mut node.exchanges[a];
             exchange.confirmed_ttl = if exchange.acquire == vote { confirmed_ttl } else { 0 };
@@ -261,9 +258,16 @@ impl Clients<'_> {
         true
     }
 
-    /// Returns whether a round has taken too long, given that `left` of its `ttl` ticks remain.
-    fn is_slow(&self, left: u8, ttl: u8) -> bool {
-        self.world.has_short_rounds && left + 1 < ttl
+    /// Returns whether an attempt has taken too long to acquire the lock.
+    fn is_slow_attempt(&self, attempt: Attempt) -> bool {
+        let ttl =
+            if self.world.has_slow_attempts { attempt.ttl } else { self.world.shortest_ttl() };
+        self.is_slow(attempt.ttl - attempt.left, ttl)
+    }
+
+    /// Returns whether a round that has taken `ticks` is too slow for `ttl`.
+    fn is_slow(&self, ticks: u8, ttl: u8) -> bool {
+        self.world.has_short_rounds && 3 * ticks > ttl
     }
 
     /// Discards the attempt's grants, which have no further effect. Requests in flight remain.
@@ -325,14 +329,14 @@ impl Clients<'_> {
         let kept = state.count(members, |node| node.exchanges[a].extend == Extend::Kept);
         let in_time = attempt.is_valid() || (!self.rules.extend_in_time && left > 0);
         let is_kept = kept >= self.world.quorum(usize::from(attempt.membership));
-        if !is_kept || !in_time || self.is_slow(left, attempt.requested_ttl) {
+        if !is_kept || !in_time || self.is_slow(attempt.requested_ttl - left, attempt.ttl) {
             return false;
         }
         state.is_revived |= attempt.has_lost_quorum;
         state.is_out_of_order |= usize::from(state.last) != a + 1;
         let attempt = &mut state.attempts[a];
         (attempt.left, attempt.round, attempt.is_proven) = (left.max(attempt.left), None, true);
-        let may_repair = self.rules.brief_repairs || attempt.requested_ttl > 2 * self.world.third();
+        let may_repair = self.rules.brief_repairs || attempt.requested_ttl > 2 * attempt.third();
         for n in members.iter() {
             let exchange = &mut state.nodes[n].exchanges[a];
             if exchange.extend == Extend::Missing && may_repair {

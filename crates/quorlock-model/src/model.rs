@@ -64,8 +64,8 @@ impl Quorlock {
         let (clients, world) = (self.clients(), &self.world);
         let recovery = Recovery { world, rules: &self.rules };
         match action {
-            Action::Begin { attempt, membership, proposal } => {
-                clients.begin(state, attempt, membership, proposal)
+            Action::Begin { attempt, membership, proposal, ttl } => {
+                clients.begin(state, attempt, membership, proposal, ttl)
             }
             Action::Win { attempt, granted_by } => clients.win(state, attempt, granted_by),
             Action::Deliver { attempt, node, what } => clients.deliver(state, attempt, node, what),
@@ -101,8 +101,11 @@ impl Quorlock {
         match attempt.phase {
             Phase::Waiting => {
                 for &membership in self.world.clients[a] {
-                    let begin = |&proposal| Action::Begin { attempt: a, membership, proposal };
-                    actions.extend(self.world.proposals.iter().map(begin));
+                    for ttl in self.world.ttls(a) {
+                        let begin =
+                            |&proposal| Action::Begin { attempt: a, membership, proposal, ttl };
+                        actions.extend(self.world.proposals.iter().map(begin));
+                    }
                 }
                 return;
             }
@@ -189,8 +192,8 @@ impl Quorlock {
         }
         // If a lock needs grants from all nodes, no acquire request is still in flight once it is
         // held, so the repair witness below cannot be reached.
-        let needs_only_some_nodes = self.world.fenced < Some(self.world.nodes());
-        if self.world.fenced.is_some() {
+        let needs_only_some_nodes = self.world.needed(0) < self.world.nodes();
+        if self.world.fenced.is_some() && self.world.nodes() > 1 {
             all.push(Property::<Self>::sometimes(
                 "a token was confirmed in a second round",
                 |_, state| {

@@ -19,6 +19,9 @@ pub struct World {
     /// The lifetime of a key and of a lease, in ticks. If this is `None`, there is no clock and a
     /// key may disappear at any time.
     pub ttl: Option<u8>,
+    /// For each attempt, the TTLs that its client may use instead of `ttl`, which none of them may
+    /// exceed. This is empty if all clients use `ttl`.
+    pub mixed_ttls: &'static [&'static [u8]],
     /// The number of nodes that must confirm a fencing token (at least a quorum), or `None` if
     /// attempts do not use fencing tokens.
     pub fenced: Option<usize>,
@@ -27,9 +30,12 @@ pub struct World {
     pub proposals: &'static [u8],
     /// The maximum number of renewal rounds per lease.
     pub extends: u8,
-    /// Whether a round counts only if it takes at most one tick. Otherwise, it may take as long as
-    /// the lease lasts.
+    /// Whether a round counts only if it takes at most a third of its TTL. Otherwise, it may take
+    /// as long as the lease lasts.
     pub has_short_rounds: bool,
+    /// Whether a short round may acquire the lock after more than a third of another client's TTL.
+    /// On several nodes, this violates assumption A6.
+    pub has_slow_attempts: bool,
     /// Whether a lease may also be repaired without being extended.
     pub has_repair_only_rounds: bool,
     /// The faults that nodes may suffer. Each entry occurs at most once.
@@ -69,14 +75,17 @@ impl World {
         self.quorum(membership).max(self.fenced.unwrap_or_default())
     }
 
-    /// Returns a third of the TTL, which is the longest that a round may take. The result is zero
-    /// if the TTL is less than three ticks.
-    pub fn third(&self) -> u8 {
-        self.max_ttl() / 3
+    /// Returns the TTLs that the given attempt may use.
+    pub fn ttls(&self, attempt: usize) -> Vec<u8> {
+        self.mixed_ttls.get(attempt).map_or_else(|| vec![self.max_ttl()], |ttls| ttls.to_vec())
     }
 
-    /// Returns `max_ttl`, which is the length of a quarantine. The model has only one TTL, so the
-    /// two are equal.
+    /// Returns the shortest TTL that any client may use.
+    pub fn shortest_ttl(&self) -> u8 {
+        self.mixed_ttls.iter().copied().flatten().copied().min().unwrap_or(self.max_ttl())
+    }
+
+    /// Returns `max_ttl`, which is the length of a quarantine.
     pub fn max_ttl(&self) -> u8 {
         self.ttl.unwrap_or_default()
     }

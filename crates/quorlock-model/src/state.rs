@@ -37,6 +37,8 @@ pub struct Attempt {
     pub phase: Phase,
     /// The index of the client's membership.
     pub membership: u8,
+    /// The client's TTL, in ticks.
+    pub ttl: u8,
     /// The minimum fencing token that the client proposed.
     pub proposal: u8,
     /// The highest token that had been issued when the attempt started.
@@ -121,6 +123,18 @@ impl State {
 }
 
 impl Attempt {
+    /// Returns a third of the TTL, which is the longest that a round may take. The result is zero
+    /// if the TTL is less than three ticks.
+    pub fn third(&self) -> u8 {
+        self.ttl / 3
+    }
+
+    /// Returns the TTL to record for a key that is confirmed for `left` ticks. In worlds where
+    /// confirmations have no effect, this is always 0.
+    pub fn confirmed_ttl(&self, left: u8) -> u8 {
+        if self.third() > 0 { left } else { 0 }
+    }
+
     /// Returns whether the client considers its lease valid.
     pub fn is_valid(&self) -> bool {
         self.phase == Phase::Holding && self.left > 0

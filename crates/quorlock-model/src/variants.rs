@@ -1,6 +1,7 @@
 //! The list of variants, each with its world, rules and expected result.
 
 mod nodes;
+mod ttls;
 
 use crate::action::{Fault, NodeSet};
 use crate::model::{ABOVE_EARLIER, EXCLUSIVE, IN_ORDER, NOT_REVIVED, Quorlock, RENEWABLE, UNIQUE};
@@ -100,10 +101,12 @@ const TOKENS: World = World {
     memberships: &[THREE],
     clients: &[&[0], &[0]],
     ttl: None,
+    mixed_ttls: &[],
     fenced: Some(2),
     proposals: &[0],
     extends: 0,
     has_short_rounds: false,
+    has_slow_attempts: false,
     has_repair_only_rounds: false,
     faults: &[],
     faults_need_all_voting: false,
@@ -136,7 +139,7 @@ pub fn all() -> Vec<Variant> {
     let leases =
         [leases(), rounds(), stalls(), wrong_leases(), nodes::quarantines(), other_nodes()]
             .concat();
-    [tokens(), wrong_tokens(), leases, nodes::changes()].concat()
+    [tokens(), wrong_tokens(), leases, ttls::mixed(), nodes::changes()].concat()
 }
 
 fn tokens() -> Vec<Variant> {
