@@ -81,7 +81,10 @@ async fn measure_on_redis(case: &Case, program: &Path, contender: Name) -> Measu
     figures.extend(network_figures);
     recovery.add_figures(&mut figures, case.max_ttl);
     let renews = matches!(case.load, Load::Held { .. });
-    let scripts_run_set = renews || contender.acquires_by_script(case.resources());
+    let lacks_tracking = contender == Name::Quorlock
+        && matches!(&case.load, Load::Single { url_query, .. } if url_query.contains("resp2"));
+    let scripts_run_set =
+        renews || lacks_tracking || contender.acquires_by_script(case.resources());
     note(&mut figures, "commands", after.sent_since(&before, scripts_run_set) as f64);
     note(&mut figures, "executed", after.executed_since(&before) as f64);
     note(&mut figures, "server_cpu_s", after.cpu_since(&before));

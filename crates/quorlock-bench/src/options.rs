@@ -32,6 +32,7 @@ Method:
   name, except in the `contended` and `network` workloads. A contender without built-in waiting
   retries after 1 to 5 ms. A contender that hangs or fails is stopped and reported. The `groups`
   workload uses a Sentinel group or a cluster as the only node, and is skipped without real servers.
+  The `single` workload uses one server, on which `raw` is a plain SET NX and a release script.
 
   The `network` workload uses three nodes or etcd members behind proxies that add a round trip of 1
   or 20 ms, or of 100 ms for a slow node. It compares each case with an ideal lock that hands over

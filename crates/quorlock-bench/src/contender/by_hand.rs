@@ -53,7 +53,7 @@ impl VoteCount {
 }
 
 /// A script that deletes a key only if it contains the given lock value.
-const RELEASE: &str =
+pub(crate) const RELEASE: &str =
     "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
 
 #[derive(Clone)]

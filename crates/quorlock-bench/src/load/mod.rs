@@ -6,6 +6,7 @@ mod contended;
 mod cycles;
 mod held;
 mod paced;
+mod single;
 mod waiting;
 
 use std::time::Duration;
@@ -26,6 +27,9 @@ pub(crate) enum Load {
     /// `tasks` tasks share one set of connections. Each one repeatedly acquires and releases an
     /// uncontended lock on `resources` resources.
     Cycles { tasks: usize, resources: usize },
+    /// Like `Cycles`, but with the code that users write for a single server. `url_query` is
+    /// appended to quorlock's URL.
+    Single { tasks: usize, url_query: String },
     /// Clients contend for a lock, or for one of several slots.
     Contended(Competition),
     /// `locks` locks are held together and renewed automatically.
@@ -90,6 +94,7 @@ async fn dispatch(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
 async fn run_load<C: Contender>(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
     match job.load {
         Load::Cycles { tasks, resources } => cycles::run::<C>(job, tasks, resources, stage).await,
+        Load::Single { tasks, ref url_query } => single::run(job, tasks, url_query, stage).await,
         Load::Contended(competition) => contended::run::<C>(job, competition, stage).await,
         Load::Held { locks } => held::run(job, locks, stage).await,
         Load::Paced { handles } => paced::run::<C>(job, handles, stage).await,

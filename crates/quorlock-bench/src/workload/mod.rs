@@ -145,7 +145,7 @@ impl Case {
     /// Returns the number of clients that request locks concurrently.
     pub(crate) fn clients(&self) -> usize {
         match self.load {
-            Load::Cycles { tasks, .. } => tasks,
+            Load::Cycles { tasks, .. } | Load::Single { tasks, .. } => tasks,
             Load::Contended(competition) => competition.clients,
             Load::Paced { handles } => handles,
             Load::Waiting { names, .. } => 2 * names,
@@ -157,7 +157,11 @@ impl Case {
     pub(crate) fn resources(&self) -> usize {
         match self.load {
             Load::Cycles { resources, .. } => resources,
-            Load::Contended(_) | Load::Held { .. } | Load::Paced { .. } | Load::Waiting { .. } => 1,
+            Load::Single { .. }
+            | Load::Contended(_)
+            | Load::Held { .. }
+            | Load::Paced { .. }
+            | Load::Waiting { .. } => 1,
         }
     }
 }
@@ -174,9 +178,10 @@ const ONE: Load = Load::Cycles { tasks: 1, resources: 1 };
 pub(crate) fn all(scale: Scale, contention: &Contention) -> Vec<Case> {
     let contended = |scale| contended(scale, contention);
     let network = |scale| network::cases(scale, contention);
-    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 11] = [
+    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 12] = [
         &latency,
         &throughput,
+        &single,
         &faults,
         &fenced,
         &contended,
@@ -219,6 +224,26 @@ fn throughput(scale: Scale) -> Vec<Case> {
             .with_rivals()
     };
     scale.some(&[8, 64, 256, 1_024], &[8, 64, 256, 1_024]).into_iter().map(case).collect()
+}
+
+/// Compares `lock().run()` with a handwritten lock on one server. RESP2 rules out client tracking.
+fn single(scale: Scale) -> Vec<Case> {
+    let case = |tasks: usize, suffix: &str, url_query: &str| {
+        let load = Load::Single { tasks, url_query: url_query.to_owned() };
+        Case {
+            shown: &["cycles_per_s", "client_cpu_per_10k_s", "server_cpu_per_10k_s"],
+            nodes: 1,
+            default_retry: true,
+            contenders: vec![Name::Raw, Name::Quorlock],
+            ..Case::new("single", counted(tasks, "task") + suffix, load, scale)
+        }
+    };
+    vec![
+        case(1, ", tracking", ""),
+        case(64, ", tracking", ""),
+        case(64, ", no tracking", "?protocol=resp2"),
+        case(64, ", no tracking, quarantine=off", "?protocol=resp2&quarantine=off"),
+    ]
 }
 
 /// Measures one task while some of the five nodes are frozen, dead or restarting.
