@@ -108,3 +108,21 @@ async fn a_waiter_with_tracking_reads_the_key_on_one_node_per_second() {
     assert_eq!([0, 1, 2].map(readings), before.map(|count| count + 10));
     assert_eq!(handover(&nodes, async { waiter.await.unwrap() }).await, Duration::ZERO);
 }
+
+/// With one handle, calls grow old in its own queue. With many, they do so while they poll.
+#[tokio::test(start_paused = true)]
+async fn g10_the_backlog_behind_a_long_hold_clears_without_tracking() {
+    for (count, hold, interval) in [(1, 20 * MS, 200 * MS), (16, 300 * MS, 500 * MS)] {
+        let (nodes, ..) = pipes(1);
+        nodes[0].refuse_tracking();
+        let handles = clients(count, &nodes, 2 * MS).await;
+        on_all(&nodes, &["SET", "r", SOMEBODY, "PX", "7000"]);
+        let mut calls = Vec::new();
+        for redlock in handles.iter().cycle().take(80) {
+            calls.push(tokio::spawn(redlock.lock("r").run(async move { sleep(hold).await })));
+            sleep(interval).await;
+        }
+        let waiting = calls.iter().filter(|call| !call.is_finished()).count();
+        assert!(waiting <= 1, "{waiting} calls of {count} handles are still waiting");
+    }
+}

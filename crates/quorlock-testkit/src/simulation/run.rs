@@ -62,6 +62,7 @@ pub fn run(plan: &Plan) -> Outcome {
         in_virtual_time(fairness::run(&plan, false, &mut outcome));
         in_virtual_time(progress::run(&plan, false, &mut outcome));
         in_virtual_time(progress::run_light_use(&plan, false, &mut outcome));
+        in_virtual_time(progress::run_backlog(&plan, false, &mut outcome));
         in_virtual_time(addresses::run(&plan, false, &mut outcome));
         in_virtual_time(groups::run(&plan, false, &mut outcome));
     }
@@ -76,6 +77,7 @@ pub fn run_episodes(plan: &Plan) -> Outcome {
     in_virtual_time(fairness::run(plan, true, &mut outcome));
     in_virtual_time(progress::run(plan, true, &mut outcome));
     in_virtual_time(progress::run_light_use(plan, true, &mut outcome));
+    in_virtual_time(progress::run_backlog(plan, true, &mut outcome));
     in_virtual_time(addresses::run(plan, true, &mut outcome));
     in_virtual_time(groups::run(plan, true, &mut outcome));
     outcome

@@ -21,7 +21,7 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 66] = [
+const COMMON: [&str; 67] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
@@ -68,6 +68,7 @@ const COMMON: [&str; 66] = [
     "progress of readers and writers",
     "progress of slots",
     "progress on several names",
+    "progress with a backlog",
     "progress with a failed minority",
     "progress with a slow minority",
     "progress with server pauses",

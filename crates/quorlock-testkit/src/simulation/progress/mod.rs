@@ -6,7 +6,10 @@
 //! - `free_lock` reads the keys on the nodes, and checks that a free lock is taken in time.
 //! - `starvation` reads the log of calls, and checks that no call is overtaken again and again.
 //! - `held` reads the same log, and checks that no call reports a free lock as held.
+//!
+//! `backlog` draws and judges a further episode on the same stage.
 
+mod backlog;
 mod call;
 mod free_lock;
 mod held;
@@ -28,6 +31,8 @@ use super::plan::{Dice, Plan};
 const SHARE: f64 = 0.1;
 /// The same for episodes with lightly used handles, which are much cheaper.
 const LIGHT_USE_SHARE: f64 = 0.5;
+/// The same for episodes with a backlog, which vary little.
+const BACKLOG_SHARE: f64 = 0.03;
 /// An episode ends early after this many calls, which bounds its cost.
 const MAX_CALLS: usize = 300;
 
@@ -45,6 +50,20 @@ pub(super) async fn run_light_use(plan: &Plan, is_forced: bool, outcome: &mut Ou
     if dice.chance(LIGHT_USE_SHARE) || is_forced {
         run_episode(light_use::draw(plan.nodes, &mut dice), &mut dice, outcome).await;
     }
+}
+
+/// Like [`run`], for the episode with a backlog.
+pub(super) async fn run_backlog(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
+    let mut dice = plan.dice("backlog");
+    if !dice.chance(BACKLOG_SHARE) && !is_forced {
+        return;
+    }
+    let scenario = backlog::draw(plan.nodes, &mut dice);
+    let stage = Stage::start(&scenario, &mut dice).await;
+    sleep(scenario.length).await;
+    outcome.findings.extend(backlog::check(&scenario, &stage.calls()));
+    outcome.findings.extend(stage.panics().map(|message| Finding::panic(&message)));
+    *outcome.census.outcomes.entry("progress with a backlog").or_default() += 1;
 }
 
 async fn run_episode(scenario: Scenario, dice: &mut Dice, outcome: &mut Outcome) {

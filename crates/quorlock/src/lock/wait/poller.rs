@@ -1,5 +1,8 @@
 //! Makes a long wait cheap on nodes that cannot report changes, by reading the lock's key at
 //! intervals instead of making attempts.
+//!
+//! A reading delays the handover, so the attempts stop only behind one long hold. The age of a call
+//! cannot decide that. In a backlog every call is old, and slow handovers would keep it that way.
 
 use std::time::{Duration, Instant};
 
@@ -10,9 +13,10 @@ use crate::error::NodeErrorKind;
 use crate::lock::wait::timing::{LONG_WAIT, REFRESH_INTERVAL, Timing};
 use crate::lock::wait::waiter_keys::Caller;
 use crate::quorum::node::HolderId;
+use crate::runtime::clock::saturating_add;
 
-/// The time between two readings. The call must see a release while other calls still defer to its
-/// claim (`priority.rs`).
+/// The time between two readings during a long hold. The call must see a release while other calls
+/// still defer to its claim (`priority.rs`).
 const INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state of one call's readings.
@@ -21,13 +25,15 @@ pub(super) struct Poller {
     next_reading: Option<Instant>,
     /// The writer that the latest reading found on a quorum.
     writer: Option<HolderId>,
+    /// Whether the reading before it found the same writer.
+    is_long_hold: bool,
     /// Whether the user lacks the ACL permission to read the key.
     is_refused: bool,
 }
 
 impl Poller {
     pub(super) fn sees_writer(&self) -> bool {
-        self.writer.is_some() && !self.is_refused
+        self.is_long_hold && !self.is_refused
     }
 
     /// Returns the time until the next reading if a writer still holds the lock, or `None` if the
@@ -38,19 +44,21 @@ impl Poller {
         timing: &Timing,
     ) -> Option<Duration> {
         let [key] = caller.spec.keys.as_slice() else { return None };
-        if !timing.has_default_retry || caller.waited() < LONG_WAIT || self.is_refused {
+        if !timing.has_default_retry || self.is_refused {
             return None;
         }
-        if self.next_reading <= Some(caller.now()) {
-            self.next_reading = Some(caller.after(INTERVAL));
-            let previous = self.writer.take();
-            self.writer = Box::pin(self.read_writer(caller, key.as_str())).await;
-            if self.writer != previous {
-                // Only an attempt can tell whether the new value is a lock at all.
-                return None;
-            }
+        // It takes two readings to recognize a long hold.
+        let sampling_interval = LONG_WAIT / 2;
+        let now = caller.now();
+        let due = *self.next_reading.get_or_insert_with(|| caller.after(sampling_interval));
+        if due <= now {
+            let writer = Box::pin(self.read_writer(caller, key.as_str())).await;
+            self.is_long_hold = writer.is_some() && writer == self.writer;
+            self.writer = writer;
+            let interval = if self.is_long_hold { INTERVAL } else { sampling_interval };
+            self.next_reading = Some(saturating_add(now, interval));
         }
-        let next_reading = self.next_reading.filter(|_| self.writer.is_some())?;
+        let next_reading = self.next_reading.filter(|_| self.is_long_hold)?;
         Some(next_reading.saturating_duration_since(caller.now()))
     }
 
