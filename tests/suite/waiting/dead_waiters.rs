@@ -7,7 +7,7 @@ use std::any::Any;
 use std::time::Duration;
 
 use quorlock::{Redlock, Retry};
-use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, PipeNet};
 use quorlock_testkit::scaled;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -172,5 +172,28 @@ async fn waiters_recover_if_another_program_deletes_part_of_their_queue() {
         nodes[0].run(&["DEL", &key]);
         drop(guard);
         assert!(timeout(LONGEST_DELAY, waiter).await.is_ok(), "without `{set}`");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_a_clock_that_is_set_back_does_not_prolong_the_delay_of_dead_waiters() {
+    for is_reader in [false, true] {
+        let (nodes, ..) = pipes(1);
+        let handles = clients(6, &nodes, 2 * MS).await;
+        let guard = handles[0].lock("r").await.unwrap();
+        let writers = handles[2..].iter().map(|redlock| redlock.lock("r").into_future());
+        let mut dead = Box::pin(futures::future::join_all(writers));
+        assert!(timeout(25_000 * MS, &mut dead).await.is_err());
+        let limit = Instant::now() + LONGEST_DELAY;
+        let waiter = if is_reader {
+            tokio::spawn(handles[1].read("r").run(async {}))
+        } else {
+            tokio::spawn(handles[1].lock("r").run(async {}))
+        };
+        sleep(100 * MS).await;
+        guard.release().await.unwrap();
+        nodes[0].jump_clock(20_000 * MS, ClockJump::Backward);
+        let result = timeout_at(limit, waiter).await;
+        assert!(matches!(result, Ok(Ok(Ok(())))), "reader: {is_reader}, {result:?}");
     }
 }

@@ -29,6 +29,8 @@
 -- fields of `QueueState` in `queue.rs`, and the variants of an enum are numbered from 0.
 
 local GRACE = 500
+-- The longest TTL that any release of quorlock gives an entry.
+local LONGEST_TTL = 3000
 -- How many entries count as near the front.
 local NEAR = 4
 -- Waiters pass on the time for which the queue is spread. Their copies are a little late, so they
@@ -70,7 +72,8 @@ local old_first, old_writer = at(waiters, 0), at(writers, 0)
 
 -- The limit bounds the cost of a request. If the first entry is still an expired one, `valid` is 0,
 -- which makes the client call again immediately.
-local expired = redis.call('ZRANGE', expiries, '-inf', string.format('%.0f', now), 'BYSCORE', 'LIMIT', 0, 100)
+local MAX_REMOVALS = 100
+local expired = redis.call('ZRANGE', expiries, '-inf', string.format('%.0f', now), 'BYSCORE', 'LIMIT', 0, MAX_REMOVALS)
 local has_first_expired = false
 for _, value in ipairs(expired) do
   has_first_expired = has_first_expired or value == old_first
@@ -104,6 +107,10 @@ elseif is_reporting and report == 'readers' then
   order = 'readers'
 elseif has_first_expired or (is_reporting and report == 'unclear') then
   order = tonumber(old_order) and old_order or string.format('%.0f', now + GRACE)
+end
+if (tonumber(order) or 0) > now + GRACE then
+  -- The clock was set back.
+  order = string.format('%.0f', now + GRACE)
 end
 if old_order and not order then
   redis.call('DEL', order_key)
@@ -169,6 +176,11 @@ local expiry = tonumber(redis.call('ZSCORE', expiries, first))
 if not expiry then
   -- Another program has deleted one of the sets. Nothing else would ever remove this entry.
   remove(first)
+elseif expiry > now + LONGEST_TTL then
+  -- The clock was set back, so the entries of dead waiters would last longer. Live waiters add theirs
+  -- again, and regain their positions.
+  remove(unpack(redis.call('ZRANGE', expiries, string.format('%.0f', now + ttl + 1), '+inf', 'BYSCORE', 'LIMIT', 0, MAX_REMOVALS)))
+  expiry = nil
 end
 local changes_at, order_code = expiry or 0, 0
 if order == 'readers' then
