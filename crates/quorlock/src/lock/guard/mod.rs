@@ -152,6 +152,10 @@ impl Guard {
     /// deadline. For very short TTLs, this margin is capped at half of the validity. The future may
     /// complete late if all threads of its runtime are blocked.
     ///
+    /// Work that blocks its thread must check [`is_valid`](Self::is_valid) itself. It cannot rely on
+    /// a task that it has just spawned to await this future, because tokio may not start that task
+    /// until the blocking ends, even if other workers are idle.
+    ///
     /// # Cancel safety
     ///
     /// This method is cancel safe. If you drop the future, you can call `lost` again without
