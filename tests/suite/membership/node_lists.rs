@@ -75,6 +75,88 @@ async fn g1_empty_nodes_are_refused_until_a_conflicting_record_is_deleted() {
     assert!(redlock.try_lock("r").await.unwrap().is_some());
 }
 
+/// The hosts after a move from `node-0` to three servers.
+const THREE: [&str; 3] = ["node-0", "b", "c"];
+
+/// This follows "Move from one server to three" in the manual.
+#[tokio::test(start_paused = true)]
+async fn g1_the_move_to_three_servers_completes_while_connections_are_reset() {
+    let (nodes, net, builder) = pipes(1);
+    net.relay("node-0").slow(5 * MS);
+    let old = builder.build().unwrap();
+    let guard = old.lock("r").await.unwrap();
+    let added = ["b", "c"].map(|host| add_server(&net, host));
+    let service = client(&net, &THREE).build().unwrap();
+    let reset = || THREE.iter().for_each(|host| net.relay(host).reset());
+    for round in 0..40 {
+        // Each new process is interrupted at another point of its first connection.
+        let cron_job = tokio::spawn(try_lock(client(&net, &THREE)));
+        sleep(round * MS).await;
+        reset();
+        assert!(cron_job.await.unwrap().is_err());
+        assert!(service.try_lock("r").await.is_err());
+        sleep(300 * MS).await;
+        assert_eq!(added.each_ref().map(record), [None, None], "round {round}");
+    }
+    guard.release().await.unwrap();
+    drop(old);
+    sleep(SECOND).await;
+    nodes[0].run(&["DEL", RECORD]);
+    for pause in [300 * MS, MAX_TTL / 10] {
+        for _ in 0..10 {
+            reset();
+            sleep(pause).await;
+        }
+    }
+    all_vote(&service, 3).await;
+    let _guard = service.try_lock("r").await.unwrap().unwrap();
+    assert!(try_lock(client(&net, &["node-0"])).await.is_err(), "the old list should be refused");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_conflict_is_remembered_while_its_node_is_unavailable() {
+    let busy = |node: &EmbeddedNode| node.fail_with(Some("BUSY with a script".to_owned()));
+    for fault in [EmbeddedNode::pause, EmbeddedNode::crash_intact, busy] {
+        for starts_late in [false, true] {
+            let (nodes, net, _) = pipes(1);
+            let added = ["b", "c"].map(|host| add_server(&net, host));
+            if starts_late {
+                added.iter().for_each(|node| net.relay(&node.name()).refuse());
+            }
+            let redlock = client(&net, &THREE).build().unwrap();
+            redlock.connect().await.unwrap();
+            fault(&nodes[0]);
+            added.iter().for_each(|node| net.repair(&node.name()));
+            sleep(10 * SECOND).await;
+            assert_eq!(added.each_ref().map(record), [None, None]);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_conflicting_node_is_not_ignored_for_being_about_as_slow_as_the_empty_ones() {
+    // The delays of the old server and of the new ones, on the network and before the login.
+    for (one_way, login) in [([150, 90], [0, 0]), ([0, 0], [1_200, 800])] {
+        let (_nodes, net, _) = pipes(1);
+        let added = ["b", "c"].map(|host| add_server(&net, host));
+        let of = |delays: [u32; 2], host: &str| delays[usize::from(!host.starts_with("node"))] * MS;
+        THREE.iter().for_each(|host| net.relay(host).slow(of(one_way, host)));
+        let builder = client(&net, &THREE).time_limit(200 * MS).credentials(move |node| {
+            let delay = of(login, node);
+            async move {
+                sleep(delay).await;
+                Ok(("default".to_owned(), "secret".to_owned()))
+            }
+        });
+        let redlock = builder.build().unwrap();
+        redlock.connect().await.unwrap();
+        sleep(10 * SECOND).await;
+        assert_eq!(added.each_ref().map(record), [None, None], "{one_way:?}, {login:?}");
+        let error = redlock.try_lock("r").await.unwrap_err();
+        assert!(error.to_string().contains("records a different list"), "{error}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_set_with_one_correct_one_empty_and_one_wrong_node_recovers() {
     let (nodes, net, builder) = pipes(3);

@@ -6,6 +6,7 @@
 use std::future::poll_fn;
 use std::iter::repeat;
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Instant;
 
 use futures::future::try_join3;
 use redis::{RedisConnectionInfo, RedisResult, Value};
@@ -78,9 +79,12 @@ impl Dialer {
         abort: Abort,
         route: &LatestRoute,
     ) -> Result<(Opened, NodeDriver), Failure> {
+        let started = self.node.clock.now();
         let previous = self.node.previous_identity();
         let login = self.credentials.get().await?;
-        ConnectAttempt { dialer: self, previous, login, abort, route }.try_handshakes().await
+        ConnectAttempt { dialer: self, started, previous, login, abort, route }
+            .try_handshakes()
+            .await
     }
 }
 
@@ -90,6 +94,7 @@ type LatestRoute = Mutex<Option<Arc<Route>>>;
 /// One connection attempt.
 struct ConnectAttempt<'a> {
     dialer: &'a Dialer,
+    started: Instant,
     /// The node's previous connection, which this attempt has to kill.
     previous: Option<Identity>,
     login: RedisConnectionInfo,
@@ -206,7 +211,7 @@ impl ConnectAttempt<'_> {
         let gate = route.gate.clone();
         let connection =
             Connection { pipeline, invalidations, protocol, handshake, is_subscribed, gate };
-        let check = dialer.monitor.check_new_connection(&connection).await;
+        let check = dialer.monitor.check_new_connection(&connection, self.started).await;
         let Identified { identity, overlaps, native } = identified;
         Ok(Opened { connection, identity, overlaps, native, check })
     }

@@ -51,10 +51,16 @@ impl Monitor {
         Some(&self.checker.as_ref()?.expected.record_key)
     }
 
-    /// Checks the node as part of a new connection's handshake.
-    pub(crate) async fn check_new_connection(&self, connection: &Connection) -> NodeCheck {
+    /// Checks the node as part of the connection attempt that began at `started`.
+    pub(crate) async fn check_new_connection(
+        &self,
+        connection: &Connection,
+        started: Instant,
+    ) -> NodeCheck {
         match &self.checker {
-            Some(checker) => checker.check(connection, &self.node, CheckReason::Connected).await,
+            Some(checker) => {
+                checker.check(connection, &self.node, CheckReason::Connected(started)).await
+            }
             None => NodeCheck::default(),
         }
     }

@@ -52,7 +52,7 @@ use crate::redis_node::group::tenure::PAUSE;
 use crate::redis_node::group::wrong_url::cluster_member;
 use crate::redis_node::membership::join_reply::{JoinReply, RecordState, Start};
 use crate::redis_node::membership::other_clients::OtherClients;
-use crate::redis_node::membership::other_records::OtherRecords;
+use crate::redis_node::membership::other_records::{self, OtherRecords};
 use crate::redis_node::membership::servers::Servers;
 use crate::redis_node::membership::small_cluster;
 use crate::redis_node::membership::takeover::{is_expiring, users_of_record};
@@ -66,9 +66,6 @@ use crate::runtime::clock::{millis, saturating_add};
 /// The maximum number of tries in one check. If the record is still changing after that, the last
 /// result is used, and each acquire compares the record until the next check.
 const MAX_TRIES: usize = 3;
-/// The bounds on the wait for the other nodes' records, which otherwise lasts for one request timeout.
-/// Those nodes may still be connecting, and this node's own connection attempt must not time out.
-const OTHER_RECORDS_TIMEOUT: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
 
 /// Checks one node against this client's settings.
 #[derive(Clone)]
@@ -87,8 +84,8 @@ pub(crate) struct Checker {
 
 /// The reason for a node check.
 pub(super) enum CheckReason<'a> {
-    /// The connection has just been opened.
-    Connected,
+    /// The connection has just been opened, by an attempt that started at this time.
+    Connected(Instant),
     /// The result of the previous check may be out of date.
     Recheck,
     /// This client wrote the given record, and requests that the quarantine be measured from the
@@ -126,6 +123,8 @@ struct Findings {
     has_forgotten: bool,
     /// Whether a group's tenure has just been confirmed, so that the next run needs no roll call.
     is_confirmed: bool,
+    /// When the connection attempt started, if the check is part of one.
+    connecting_since: Option<Instant>,
 }
 
 impl Findings {
@@ -184,11 +183,15 @@ impl Checker {
         reason: CheckReason<'_>,
     ) -> NodeCheck {
         let claim = match reason {
-            CheckReason::Connected => connection.can_track().then_some(Claim::NewTracker),
+            CheckReason::Connected(_) => connection.can_track().then_some(Claim::NewTracker),
             CheckReason::Recheck => None,
             CheckReason::CountFromStart(record) => Some(Claim::Own(record.to_owned())),
         };
-        let is_confirmed = matches!(reason, CheckReason::Connected);
+        let connecting_since = match reason {
+            CheckReason::Connected(started) => Some(started),
+            CheckReason::Recheck | CheckReason::CountFromStart(_) => None,
+        };
+        let is_confirmed = connecting_since.is_some();
         // A record is never replaced while it is unknown whether other clients use it.
         let users = (self.other_max_ttl != OtherMaxTtl::Replace).then_some(OtherClients::Unknown);
         let permits = Permits {
@@ -196,7 +199,14 @@ impl Checker {
             anonymous_server: self.is_plain_lock(),
             cluster_member: false,
         };
-        let mut findings = Findings { claim, permits, users, is_confirmed, ..Findings::default() };
+        let mut findings = Findings {
+            claim,
+            permits,
+            users,
+            is_confirmed,
+            connecting_since,
+            ..Findings::default()
+        };
         for _ in 1..MAX_TRIES {
             let (check, is_late) = self.check_once(connection, node, &mut findings).await;
             if !is_late && connection.invalidations.changes() == check.view.changes {
@@ -227,8 +237,14 @@ impl Checker {
                 Ok(reply) => reply,
                 Err(failure) => return (NodeCheck::failed(failure, changes), false),
             };
+            // The script does not read the record of a replica.
+            if joined.state != RecordState::Replica {
+                self.other_records.note_record(self.index, &joined.record);
+            }
             if joined.state == RecordState::Missing && !findings.permits.new_record {
-                if let Some(conflict) = self.conflict_with_other_records(node).await {
+                let conflict =
+                    self.conflict_with_other_records(node, active_at, findings.connecting_since);
+                if let Some(conflict) = conflict.await {
                     return (NodeCheck::failed(conflict, changes), false);
                 }
                 findings.permits.new_record = true;
@@ -276,13 +292,19 @@ impl Checker {
         self.address.waives_quarantine && self.expected.is_single_server()
     }
 
-    async fn conflict_with_other_records(&self, node: &NodeCore) -> Option<Failure> {
-        let [shortest, longest] = OTHER_RECORDS_TIMEOUT;
-        let timeout = if self.address.waives_quarantine {
-            shortest
-        } else {
-            self.time_limit.clamp(shortest, longest)
-        };
+    /// `asked_at` is when this node was asked for its own record.
+    async fn conflict_with_other_records(
+        &self,
+        node: &NodeCore,
+        asked_at: Instant,
+        connecting_since: Option<Instant>,
+    ) -> Option<Failure> {
+        let now = node.clock.now();
+        let round_trip = now.saturating_duration_since(asked_at);
+        let connecting = now.saturating_duration_since(connecting_since.unwrap_or(now));
+        let time_limit =
+            if self.address.waives_quarantine { Duration::ZERO } else { self.time_limit };
+        let timeout = other_records::timeout(time_limit, round_trip, connecting);
         self.other_records.conflict(self.index, &self.expected, node.sleep(timeout)).await
     }
 
