@@ -6,6 +6,7 @@ mod handshake;
 mod managed_services;
 mod permissions;
 mod reconnects;
+mod temporary_refusals;
 mod tls;
 mod tracking;
 mod transient_errors;

@@ -8,6 +8,6 @@ pub(crate) mod notifications;
 mod order;
 pub(crate) mod progress;
 mod queue_faults;
-mod queues;
+pub(crate) mod queues;
 mod slots;
 mod timeouts;

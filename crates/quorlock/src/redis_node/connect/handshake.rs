@@ -8,7 +8,8 @@ use std::iter::repeat;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
-use futures::future::try_join3;
+use futures::FutureExt;
+use futures::future::{try_join, try_join3};
 use redis::{RedisConnectionInfo, RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
@@ -17,18 +18,19 @@ use crate::quorum::notice::Subscription;
 use crate::redis_node::address::{Address, Server};
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::{Connection, Identity, Opened};
+use crate::redis_node::core::eligibility::NodeCheck;
 use crate::redis_node::group::Group;
 use crate::redis_node::group::route::Route;
 use crate::redis_node::group::wrong_url::{explain_login, refuse_sentinel};
 use crate::redis_node::membership::monitor::Monitor;
 use crate::redis_node::protocol::command::NativeDelete;
-use crate::redis_node::protocol::reply::failure;
+use crate::redis_node::protocol::reply::{fail_if_temporary, failure};
 use crate::redis_node::protocol::scripts;
 use crate::redis_node::protocol::values::{read, run_id, words};
 use crate::redis_node::wire::credentials::Credentials;
 use crate::redis_node::wire::in_flight::{NodeDriver, NodePipeline};
 use crate::redis_node::wire::login::{Handshake, log_in};
-use crate::redis_node::wire::notices::{NoticeReceiver, subscribe};
+use crate::redis_node::wire::notices::{NoticeReceiver, Subscribed, subscribe};
 use crate::redis_node::wire::pipeline::Driver;
 use crate::redis_node::wire::tracking::{Invalidations, Receiver};
 use crate::redis_node::wire::transport::{Abort, Connector, ReadLimited};
@@ -108,6 +110,7 @@ struct Identified {
     /// Whether the previous connection may still deliver commands.
     overlaps: bool,
     native: Option<NativeDelete>,
+    missing_scripts: Vec<&'static str>,
 }
 
 impl ConnectAttempt<'_> {
@@ -202,22 +205,42 @@ impl ConnectAttempt<'_> {
             Ok(protocol) => protocol,
             Err(failure) => return Err(explain_login(&pipeline, &dialer.address, failure).await),
         };
-        let (identified, is_subscribed, ()) = try_join3(
-            self.identify(&pipeline, handshake),
-            subscribe(&pipeline, dialer.subscription.get(), protocol),
-            route.verify(&pipeline),
-        )
-        .await?;
-        let gate = route.gate.clone();
-        let connection =
-            Connection { pipeline, invalidations, protocol, handshake, is_subscribed, gate };
-        let check = dialer.monitor.check_new_connection(&connection, self.started).await;
-        let Identified { identity, overlaps, native } = identified;
+        let mut connection = Connection {
+            pipeline,
+            invalidations,
+            protocol,
+            handshake,
+            is_subscribed: false,
+            pending_steps: Arc::default(),
+            gate: route.gate.clone(),
+        };
+        let (identified, subscribed, check) = self.identify_and_check(route, &connection).await?;
+        connection.is_subscribed = subscribed != Subscribed::Never;
+        connection.pending_steps.set_awaits_subscription(subscribed == Subscribed::NotYet);
+        let Identified { identity, overlaps, native, .. } = identified;
         Ok(Opened { connection, identity, overlaps, native, check })
     }
 
-    /// Names the connection, loads missing scripts, and kills the previous connection (H5, late
-    /// delivery).
+    /// Performs the steps that follow the login, in as few round trips as their order allows.
+    async fn identify_and_check(
+        &self,
+        route: &Route,
+        connection: &Connection,
+    ) -> Result<(Identified, Subscribed, NodeCheck), Failure> {
+        let pipeline = &connection.pipeline;
+        let introduce = try_join3(
+            self.identify(pipeline, connection.handshake),
+            subscribe(pipeline, self.dialer.subscription.get(), connection.protocol),
+            route.verify(pipeline),
+        );
+        let check = self.dialer.monitor.check_new_connection(connection, self.started).map(Ok);
+        let (identified, subscribed, ()) = introduce.await?;
+        let ((), check) = try_join(load(pipeline, &identified.missing_scripts), check).await?;
+        Ok((identified, subscribed, check))
+    }
+
+    /// Names the connection, asks what the server supports, and kills the previous connection (H5,
+    /// late delivery).
     async fn identify(
         &self,
         pipeline: &NodePipeline,
@@ -226,7 +249,13 @@ impl ConnectAttempt<'_> {
         if handshake == Handshake::Minimal {
             // Without the `run_id` and client ID, the previous connection cannot be killed.
             let identity = Identity { handshake, run_id: None, client_id: None };
-            return Ok(Identified { identity, overlaps: self.previous.is_some(), native: None });
+            let overlaps = self.previous.is_some();
+            return Ok(Identified {
+                identity,
+                overlaps,
+                native: None,
+                missing_scripts: Vec::new(),
+            });
         }
         let client_name = self.dialer.node.connection_name();
         let hashes: Vec<&str> = scripts::LOADED.iter().map(|script| script.1.as_str()).collect();
@@ -242,41 +271,54 @@ impl ConnectAttempt<'_> {
             return Err(NodeErrorKind::Unclear.into());
         };
         refuse_sentinel(pipeline, &self.dialer.address, info).await?;
-        load_missing(pipeline, scripts_exist);
+        replies.iter().try_for_each(fail_if_temporary)?;
         let run_id = read::<String>(info).and_then(|info| run_id(&info));
         let identity = Identity { handshake, run_id, client_id: read(client_id) };
         let overlaps = match &self.previous {
-            Some(previous) => !kill_previous(pipeline, previous, &identity).await,
+            Some(previous) => !kill_previous(pipeline, previous, &identity).await?,
             None => false,
         };
-        Ok(Identified { identity, overlaps, native: native_delete(native_commands) })
+        let native = native_delete(native_commands);
+        Ok(Identified {
+            identity,
+            overlaps,
+            native,
+            missing_scripts: missing_scripts(scripts_exist),
+        })
     }
 }
 
 /// Kills the `previous` connection on the server, and returns whether it is certainly gone
 /// (invariant 3).
-async fn kill_previous(pipeline: &NodePipeline, previous: &Identity, new: &Identity) -> bool {
-    let Some(run_id) = &new.run_id else { return false };
+async fn kill_previous(
+    pipeline: &NodePipeline,
+    previous: &Identity,
+    new: &Identity,
+) -> Result<bool, Failure> {
+    let Some(run_id) = &new.run_id else { return Ok(false) };
     if previous.run_id.as_ref().is_some_and(|old| old != run_id) {
         // The server has restarted. Client IDs start over, so the old ID may be another client's.
-        return true;
+        return Ok(true);
     }
-    let Some(client_id) = previous.client_id else { return false };
+    let Some(client_id) = previous.client_id else { return Ok(false) };
     let reply = pipeline.ask(words(&["CLIENT", "KILL", "ID", &client_id.to_string()])).await;
-    read::<i64>(&reply).is_some()
+    fail_if_temporary(&reply)?;
+    Ok(read::<i64>(&reply).is_some())
 }
 
-/// Queues `SCRIPT LOAD` for the scripts that the server lacks, ahead of all requests.
-///
-/// `exist` is the reply to `SCRIPT EXISTS`. If that command failed, all scripts are loaded. The
-/// replies are ignored, because a request whose script is missing is retried with `EVAL`.
-fn load_missing(pipeline: &NodePipeline, exist: &RedisResult<Value>) {
+/// Returns the scripts that the server lacks according to `SCRIPT EXISTS`, or all if that failed.
+fn missing_scripts(exist: &RedisResult<Value>) -> Vec<&'static str> {
     let exist: Vec<bool> = read(exist).unwrap_or_default();
-    for (script, exists) in scripts::LOADED.iter().zip(exist.into_iter().chain(repeat(false))) {
-        if !exists {
-            pipeline.send(&words(&["SCRIPT", "LOAD", script.0]));
-        }
-    }
+    let all = scripts::LOADED.iter().zip(exist.into_iter().chain(repeat(false)));
+    all.filter(|(_, exists)| !exists).map(|(script, _)| script.0).collect()
+}
+
+/// Loads `scripts`. The server may forbid that, because a request whose script is missing is retried
+/// with `EVAL`.
+async fn load(pipeline: &NodePipeline, scripts: &[&str]) -> Result<(), Failure> {
+    let commands: Vec<_> =
+        scripts.iter().map(|script| words(&["SCRIPT", "LOAD", script])).collect();
+    pipeline.ask_all(&commands).await.iter().try_for_each(fail_if_temporary)
 }
 
 /// Finds the server's native compare-and-delete command in the reply to `COMMAND INFO`. A version

@@ -5,4 +5,5 @@
 
 mod attempts;
 pub(crate) mod handshake;
+mod retries;
 pub(crate) mod task;

@@ -18,6 +18,7 @@ use crate::observe::Event;
 use crate::quorum::retry::Retry;
 use crate::redis_node::connect::attempts::first_of_attempts;
 use crate::redis_node::connect::handshake::Dialer;
+use crate::redis_node::connect::retries::repeat_refused_steps;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::session::Origin;
 use crate::redis_node::group::gate::Gate;
@@ -123,6 +124,7 @@ async fn serve(dialer: &Dialer, unwanted: &mut Unwanted<'_>) -> Ended {
     ends.push(Box::pin(silence.map(|()| Some(NodeErrorKind::NoAnswer))));
     ends.push(Box::pin(node.abandoned().map(|()| Some(NodeErrorKind::NoAnswer))));
     ends.push(Box::pin(dialer.monitor.keep_checked(&connection).map(Some)));
+    ends.push(Box::pin(repeat_refused_steps(dialer, &connection).map(Some)));
     ends.push(Box::pin(node.resend_due().map(|never| match never {})));
     ends.push(Box::pin(unwanted.map(|()| None)));
     let why = tokio::select! {

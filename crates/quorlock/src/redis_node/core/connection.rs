@@ -8,9 +8,9 @@ use crate::error::Failure;
 use crate::redis_node::core::eligibility::NodeCheck;
 use crate::redis_node::group::gate::Gate;
 use crate::redis_node::protocol::command::NativeDelete;
-use crate::redis_node::protocol::values::words;
 use crate::redis_node::wire::in_flight::NodePipeline;
 use crate::redis_node::wire::login::Handshake;
+use crate::redis_node::wire::pending_steps::PendingSteps;
 use crate::redis_node::wire::tracking::Invalidations;
 
 /// A connection that has logged in.
@@ -20,8 +20,10 @@ pub(crate) struct Connection {
     pub(crate) invalidations: Arc<Invalidations>,
     pub(crate) protocol: ProtocolVersion,
     pub(crate) handshake: Handshake,
-    /// Whether the connection receives the handle's notices about wait queues.
+    /// Whether the connection receives the handle's notices about wait queues, or will once its
+    /// `pending_steps` have succeeded.
     pub(crate) is_subscribed: bool,
+    pub(crate) pending_steps: Arc<PendingSteps>,
     /// The tenure that this connection belongs to, if the node is a group.
     pub(crate) gate: Option<Arc<Gate>>,
 }
@@ -55,7 +57,7 @@ impl Connection {
     /// Sets the connection name, unless the server might hang up on that command.
     pub(super) fn rename(&self, name: &str) {
         if self.handshake != Handshake::Minimal {
-            self.pipeline.send(&words(&["CLIENT", "SETNAME", name]));
+            self.pending_steps.rename(&self.pipeline, name);
         }
     }
 }

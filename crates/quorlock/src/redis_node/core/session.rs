@@ -134,6 +134,7 @@ impl Session {
     /// be overloaded.
     pub(super) fn reports_changes(&self) -> bool {
         self.connection.can_track()
+            && !self.connection.pending_steps.awaits_subscription()
             && !self.check.view.is_untracked()
             && self.check.eligibility.may_grant()
             && !self.is_paused

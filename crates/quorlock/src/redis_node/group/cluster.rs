@@ -7,6 +7,7 @@ use redis::{Cmd, FromRedisValue, RedisResult, Value};
 use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::group::roll_call::{Answer, Remarks, Roster, read_id};
 use crate::redis_node::group::tenure::{Primary, Tenure};
+use crate::redis_node::protocol::reply::is_temporary;
 use crate::redis_node::protocol::values::{info_field, read, words};
 
 /// The number of hash slots in a cluster.
@@ -51,6 +52,12 @@ impl Traits {
     /// replies to the second one with a redirection.
     pub(crate) fn question(key: &str) -> [Cmd; 2] {
         [words(&["INFO", "server"]), words(&["EXISTS", key])]
+    }
+
+    /// Returns `false` if the member has refused the question temporarily, and must be asked again.
+    pub(crate) fn are_revealed(replies: &[RedisResult<Value>]) -> bool {
+        let mut errors = replies.iter().filter_map(|reply| reply.as_ref().err());
+        !errors.any(|error| is_temporary(error) || error.code() == Some("CLUSTERDOWN"))
     }
 
     /// Interprets the replies to [`question`](Self::question), any of which may be an error.
@@ -179,6 +186,16 @@ mod tests {
         };
         assert_eq!(addresses("::1:6379"), ["redis-3.example:6379", "10.0.0.3:6379"]);
         assert_eq!(addresses(":6379"), ["redis-3.example:6379", "10.0.0.3:6379", "seed:6379"]);
+    }
+
+    #[test]
+    fn a_temporary_refusal_reveals_no_traits() {
+        let are_revealed = |code: &str| {
+            let reply = redis::parse_redis_value(format!("-{code} details\r\n").as_bytes());
+            Traits::are_revealed(&[Ok(Value::Nil), reply.and_then(Value::extract_error)])
+        };
+        assert_eq!(["BUSY", "LOADING", "CLUSTERDOWN"].map(are_revealed), [false; 3]);
+        assert_eq!(["NOPERM", "MOVED"].map(are_revealed), [true; 2]);
     }
 
     #[test]

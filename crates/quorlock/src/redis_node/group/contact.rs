@@ -32,7 +32,7 @@ pub(crate) struct Contact {
     driver: NodeDriver,
     memory: sentinel::Memory,
     asked_at: Instant,
-    /// `None` for a sentinel, and until a cluster member has answered.
+    /// `None` for a sentinel, and until a cluster member has revealed them.
     traits: Option<cluster::Traits>,
 }
 
@@ -192,8 +192,11 @@ impl Contact {
                 sentinel::answer(&replies, endpoint, &mut self.memory, group.clock.now())
             }
             GroupKind::Cluster => {
-                let traits = self.traits.get_or_insert_with(|| cluster::Traits::read(&optional));
-                cluster::answer(&replies, endpoint, cluster::slot(&group.record_key), traits)
+                let traits = self.traits.take().unwrap_or_else(|| cluster::Traits::read(&optional));
+                let slot = cluster::slot(&group.record_key);
+                let answer = cluster::answer(&replies, endpoint, slot, &traits);
+                self.traits = cluster::Traits::are_revealed(&optional).then_some(traits);
+                answer
             }
         };
         answer.ok_or_else(|| {

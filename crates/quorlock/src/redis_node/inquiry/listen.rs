@@ -51,6 +51,10 @@ pub(crate) async fn listen(
         connection.invalidations.refuse_listeners();
         return None;
     }
+    if replies[..ahead].iter().any(Result::is_err) {
+        // Tracking is still off, so the next step would seem to be refused permanently.
+        return None;
+    }
     let found = replies[ahead..].chunks(2).map(found).collect::<Option<Vec<_>>>()?;
     let expiring = keys.into_iter().zip(&found).filter_map(|(key, found)| match found {
         Found::Held { by, left: Some(_) } => Some((key, by.clone())),

@@ -94,7 +94,7 @@ async fn uptime(pipeline: &NodePipeline) -> Duration {
 
 /// Fails if another connected client may hold a lock, or if that cannot be determined.
 async fn refuse_other_clients(pipeline: &NodePipeline, client_name: &str) -> Result<(), Failure> {
-    match clients_that_may_hold(pipeline, client_name).await {
+    match clients_that_may_hold(pipeline, client_name).await? {
         OtherClients::None => Ok(()),
         OtherClients::Connected => {
             Err(in_use("another quorlock client is connected and may hold a lock"))

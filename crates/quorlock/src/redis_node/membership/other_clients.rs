@@ -1,6 +1,8 @@
 //! Finds out whether other quorlock clients are connected to a node, from their connection names.
 
+use crate::error::Failure;
 use crate::redis_node::core::peers::Peer;
+use crate::redis_node::protocol::reply::fail_if_temporary;
 use crate::redis_node::protocol::values::{info_number, read, words};
 use crate::redis_node::wire::in_flight::NodePipeline;
 
@@ -27,7 +29,10 @@ impl OtherClients {
 }
 
 /// Returns whether another connected client may hold a lock.
-pub(crate) async fn clients_that_may_hold(pipeline: &NodePipeline, own: &str) -> OtherClients {
+pub(crate) async fn clients_that_may_hold(
+    pipeline: &NodePipeline,
+    own: &str,
+) -> Result<OtherClients, Failure> {
     other_clients(pipeline, own, |peer| peer.may_hold).await
 }
 
@@ -39,16 +44,19 @@ pub(crate) async fn other_clients(
     pipeline: &NodePipeline,
     own: &str,
     counts: impl Fn(Peer<'_>) -> bool,
-) -> OtherClients {
+) -> Result<OtherClients, Failure> {
     let clients = pipeline.ask(words(&["CLIENT", "LIST"])).await;
+    fail_if_temporary(&clients)?;
     let Some(clients) = read::<String>(&clients) else {
-        let info: Option<String> = read(&pipeline.ask(words(&["INFO", "clients"])).await);
+        let reply = pipeline.ask(words(&["INFO", "clients"])).await;
+        fail_if_temporary(&reply)?;
+        let info: Option<String> = read(&reply);
         return match info.and_then(|info| info_number(&info, "connected_clients")) {
-            Some(1) => OtherClients::None,
-            _ => OtherClients::Unknown,
+            Some(1) => Ok(OtherClients::None),
+            _ => Ok(OtherClients::Unknown),
         };
     };
     let names = clients.split_whitespace().filter_map(|fact| fact.strip_prefix("name="));
     let mut peers = names.filter(|name| !name.starts_with(own)).filter_map(Peer::parse);
-    if peers.any(counts) { OtherClients::Connected } else { OtherClients::None }
+    Ok(if peers.any(counts) { OtherClients::Connected } else { OtherClients::None })
 }

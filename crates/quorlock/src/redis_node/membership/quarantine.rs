@@ -57,7 +57,9 @@ use crate::redis_node::membership::servers::Servers;
 use crate::redis_node::membership::small_cluster;
 use crate::redis_node::membership::takeover::{is_expiring, users_of_record};
 use crate::redis_node::protocol::command::{self, Claim, ExpectedRecord, Form, Permits};
-use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, matches_process};
+use crate::redis_node::protocol::reply::{
+    check_failure, fail_if_temporary, is_forbidden_in_scripts, is_temporary, matches_process,
+};
 use crate::redis_node::protocol::values::{read, text, words};
 use crate::redis_node::wire::in_flight::{NodePipeline, RecordView};
 use crate::redis_node::wire::tracking::{enable_tracking, track_next};
@@ -154,6 +156,9 @@ impl Checker {
         }
         let changes = connection.invalidations.changes();
         let reply = connection.pipeline.ask(words(&["GET", &self.expected.record_key])).await;
+        if let Err(failure) = fail_if_temporary(&reply) {
+            return NodeCheck::failed(failure, changes);
+        }
         let record: String = read(&reply).unwrap_or_default();
         let mut checker = self.clone();
         if let Some(max_ttl) = self.expected.other_max_ttl(&record).and_then(|it| it.parse().ok()) {
@@ -253,7 +258,10 @@ impl Checker {
             if findings.users.is_none() && self.expected.other_max_ttl(&joined.record).is_some() {
                 // The record has a different `max_ttl`. It can be replaced if no client uses it.
                 let users = users_of_record(connection, node, &self.expected, &joined.record);
-                findings.users = Some(users.await);
+                match users.await {
+                    Ok(users) => findings.users = Some(users),
+                    Err(failure) => return (NodeCheck::failed(failure, changes), false),
+                }
                 if findings.users == Some(OtherClients::None) {
                     findings.claim = Some(Claim::Unused(joined.record));
                 }
@@ -374,7 +382,7 @@ impl Checker {
             Err(why) if why.is_redirection() => false,
             result => return result,
         };
-        if !self.expected.is_single_server() || !small_cluster::is_small(connection).await {
+        if !self.expected.is_single_server() || !small_cluster::is_small(connection).await? {
             return Err(cluster_member(&self.address));
         }
         if !is_primary || !self.is_plain_lock() {
@@ -414,6 +422,9 @@ impl Checker {
             return Ok((joined, Tracking::Unsupported));
         }
         let tracking = match read_tracked(pipeline, &self.expected.record_key).await {
+            Err(error) if is_temporary(&error) || error.is_cluster_error() => {
+                return Err(check_failure(error));
+            }
             Err(_) => Tracking::Unsupported,
             Ok(record) if record.as_ref() == Some(&joined.record) => Tracking::Active,
             Ok(_) => Tracking::Late,
@@ -430,12 +441,21 @@ impl Checker {
         permits: Permits,
         tenure: Option<[u64; 2]>,
     ) -> RedisResult<Value> {
-        let info: String = read(&pipeline.ask(words(&["INFO"])).await).unwrap_or_default();
+        let info: String = match pipeline.ask(words(&["INFO"])).await {
+            Err(error) if is_temporary(&error) => return Err(error),
+            reply => read(&reply).unwrap_or_default(),
+        };
         let join = command::join(Form::Eval, &self.expected, claim, permits, Some(&info), tenure);
         let commands = [join, words(&["INFO", "server"]), words(&["INFO", "replication"])];
         let mut replies = pipeline.ask_all(&commands).await.into_iter();
         let reply = replies.next().transpose()?.unwrap_or(Value::Nil);
-        let infos: Vec<_> = replies.map(Result::unwrap_or_default).collect();
+        let mut infos = Vec::new();
+        for info in replies {
+            match info {
+                Err(error) if is_temporary(&error) => return Err(error),
+                info => infos.push(info.unwrap_or_default()),
+            }
+        }
         match JoinReply::read(&reply) {
             Ok(joined) if joined.is_accepted() && !matches_process(&joined.record, &infos) => {
                 Err(std::io::Error::other("the server restarted during the node check").into())

@@ -7,6 +7,7 @@ use crate::error::invalid_input::EXAMPLE_PREFIX;
 use crate::error::{Failure, NodeErrorKind};
 use crate::redis_node::core::connection::Connection;
 use crate::redis_node::group::roll_call::MIN_WITNESSES;
+use crate::redis_node::protocol::reply::fail_if_temporary;
 use crate::redis_node::protocol::values::{read, words};
 use crate::redis_node::wire::login::Handshake;
 
@@ -14,15 +15,16 @@ use crate::redis_node::wire::login::Handshake;
 const FIELDS_BEFORE_SLOTS: usize = 8;
 
 /// Returns whether the server's cluster has one shard, and too few members to be a group.
-pub(super) async fn is_small(connection: &Connection) -> bool {
+pub(super) async fn is_small(connection: &Connection) -> Result<bool, Failure> {
     if connection.handshake == Handshake::Minimal {
         // The server may hang up on the command.
-        return false;
+        return Ok(false);
     }
     let reply = connection.pipeline.ask(words(&["CLUSTER", "NODES"])).await;
+    fail_if_temporary(&reply)?;
     let members: String = read(&reply).unwrap_or_default();
     let has_slots = |member: &&str| member.split_whitespace().count() > FIELDS_BEFORE_SLOTS;
-    members.lines().count() < MIN_WITNESSES && members.lines().filter(has_slots).count() == 1
+    Ok(members.lines().count() < MIN_WITNESSES && members.lines().filter(has_slots).count() == 1)
 }
 
 /// Returns the failure for a member of a small cluster that the client may not use.

@@ -3,6 +3,7 @@
 //! The client checks whether any other client still uses the old value, and shows its own progress
 //! in its connection name. `join.lua` performs the replacement.
 
+use crate::error::Failure;
 use crate::quorum::membership::ExpectedMembership;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::Connection;
@@ -18,11 +19,11 @@ pub(crate) async fn users_of_record(
     node: &NodeCore,
     expected: &ExpectedMembership,
     record: &str,
-) -> OtherClients {
-    let Some(from) = expected.other_max_ttl(record) else { return OtherClients::Unknown };
+) -> Result<OtherClients, Failure> {
+    let Some(from) = expected.other_max_ttl(record) else { return Ok(OtherClients::Unknown) };
     if connection.handshake == Handshake::Minimal {
         // The server may hang up on `CLIENT LIST`, and connections have no names anyway.
-        return OtherClients::Unknown;
+        return Ok(OtherClients::Unknown);
     }
     let takeover = node.update_takeover(connection, |before| before.max(Takeover::Waiting));
     let was_restored = takeover == Takeover::Started && !is_expiring(record);

@@ -373,6 +373,15 @@ pub(crate) fn is_temporary(error: &RedisError) -> bool {
     error.code().is_some_and(|code| TEMPORARY.contains(&code))
 }
 
+/// Fails if the server has refused a command only for now. Call this before taking an error to mean
+/// that the server lacks the command, or that the user lacks the permission.
+pub(crate) fn fail_if_temporary(reply: &RedisResult<Value>) -> Result<(), Failure> {
+    match reply {
+        Err(error) if is_temporary(error) => Err(check_failure(error.clone())),
+        _ => Ok(()),
+    }
+}
+
 /// Returns whether a script called a command that is not available in scripts. The client may still
 /// be able to send that command directly.
 pub(crate) fn is_forbidden_in_scripts(error: &RedisError) -> bool {
@@ -396,8 +405,8 @@ pub(crate) fn failure(error: RedisError) -> Failure {
     truncated(classify(error))
 }
 
-/// Converts an error from `join.lua` into a failure. The failure is marked as not sent because no
-/// lock was requested.
+/// Converts an error from the handshake or the node check into a failure. The failure is marked as
+/// not sent because no lock was requested.
 ///
 /// `MASTERDOWN` identifies a replica, because a replica that has lost its master returns it for
 /// every command.

@@ -40,9 +40,9 @@ impl Handshake {
 ///
 /// # Errors
 ///
-/// Returns the server's error for the first required command that it rejected. If the server hung
-/// up, returns the reason that it gave, or otherwise the I/O error. The error never contains the
-/// password.
+/// Returns the server's error for the first required command that it rejected, or for an optional
+/// one that it refused temporarily. If the server hung up, returns the reason that it gave, or
+/// otherwise the I/O error. The error never contains the password.
 pub(crate) async fn log_in(
     pipeline: &NodePipeline,
     may_need_tls: bool,
@@ -84,6 +84,11 @@ pub(crate) async fn log_in(
         }
         if failure.kind() == NodeErrorKind::Disconnected {
             return Err(first_refusal.map_or(failure, why_it_hung_up));
+        }
+        // A temporary refusal does not show that the server lacks the command. The minimal
+        // handshake has only a `PING`, for which any reply will do.
+        if failure.kind() == NodeErrorKind::Refused && handshake != Handshake::Minimal {
+            return Err(failure);
         }
         // The server may reject an optional command. Keep the error anyway: a server that has too
         // many clients, or accepts none, reports that in its first reply and then hangs up.

@@ -8,6 +8,7 @@ pub(crate) mod credentials;
 pub(crate) mod in_flight;
 pub(crate) mod login;
 pub(crate) mod notices;
+pub(crate) mod pending_steps;
 pub(crate) mod pipeline;
 pub(crate) mod tracking;
 pub(crate) mod transport;

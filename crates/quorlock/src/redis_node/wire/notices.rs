@@ -1,16 +1,26 @@
 //! Subscribes a connection to its handle's notices about wait queues, and delivers them.
 
 use futures::future::join;
-use redis::{ProtocolVersion, PushInfo, PushKind, Value};
+use redis::{ProtocolVersion, PushInfo, PushKind, RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::notice::{Notice, Subscription};
-use crate::redis_node::protocol::reply::failure;
+use crate::redis_node::protocol::reply::{failure, is_temporary};
 use crate::redis_node::protocol::values::words;
 use crate::redis_node::wire::in_flight::NodePipeline;
 
-/// Subscribes to the handle's channel. Returns `false` if the user may not subscribe or publish to
-/// it, or if the connection uses RESP2, where a subscriber cannot send other commands.
+/// The outcome of [`subscribe`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Subscribed {
+    Yes,
+    /// The server has refused temporarily, as Redis 8.8 does while its memory is full.
+    NotYet,
+    /// The user may not subscribe or publish to the channel, or the connection uses RESP2, where a
+    /// subscriber cannot send other commands.
+    Never,
+}
+
+/// Subscribes to the handle's channel.
 ///
 /// # Errors
 ///
@@ -20,23 +30,28 @@ pub(crate) async fn subscribe(
     pipeline: &NodePipeline,
     subscription: Option<&Subscription>,
     protocol: ProtocolVersion,
-) -> Result<bool, Failure> {
+) -> Result<Subscribed, Failure> {
     let Some(subscription) = subscription.filter(|_| protocol != ProtocolVersion::RESP2) else {
-        return Ok(false);
+        return Ok(Subscribed::Never);
     };
     let channel = subscription.channel();
-    // The channel has no subscriber yet, so the message only tests the permission.
+    // An empty message is not a notice, so this only tests the permission.
     let publish = words(&["PUBLISH", &channel, ""]);
     let subscribe = words(&["SUBSCRIBE", &channel]);
     let (published, subscribed) = join(pipeline.ask(publish), pipeline.ask(subscribe)).await;
+    let is_forbidden =
+        |reply: &RedisResult<Value>| reply.as_ref().is_err_and(|it| !is_temporary(it));
+    let is_final = is_forbidden(&published) || is_forbidden(&subscribed);
+    let if_refused = if is_final { Subscribed::Never } else { Subscribed::NotYet };
     match subscribed.map_err(failure) {
-        Ok(Value::Push { .. }) => Ok(published.is_ok()),
+        Ok(Value::Push { .. }) if published.is_ok() => Ok(Subscribed::Yes),
+        Ok(Value::Push { .. }) => Ok(if_refused),
         Ok(_) => {
             let reason = "the server did not confirm `SUBSCRIBE` with a push message";
             Err(Failure::with_source(NodeErrorKind::Disconnected, reason))
         }
         Err(failure) if failure.kind() == NodeErrorKind::Disconnected => Err(failure),
-        Err(_) => Ok(false),
+        Err(_) => Ok(if_refused),
     }
 }
 
