@@ -9,6 +9,8 @@ use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{MAX_TTL, MS, TTL, pipes};
+use crate::waiting::notifications::handle;
+use crate::waiting::progress::forbid;
 
 /// The time without a reply after which a connection is stale, as the manual states it.
 const STALE_AFTER: Duration = Duration::from_secs(15);
@@ -109,5 +111,31 @@ fn g8_an_error_names_a_slow_dns_lookup() {
     });
     for error in [brief.unwrap_err(), first.unwrap_err(), in_group.unwrap_err()] {
         assert!(error.to_string().contains("DNS lookup"), "{error}");
+    }
+}
+
+/// A pipe opens immediately, whereas TCP takes a fifth round trip.
+#[tokio::test(start_paused = true)]
+async fn a_new_handle_has_its_first_lock_after_four_round_trips() {
+    let round_trip = 20 * MS;
+    for size in [1, 3] {
+        let (nodes, net, builder) = pipes(size);
+        nodes.iter().for_each(|node| net.relay(&node.name()).slow(round_trip / 2));
+        // The first client of a server also has to load the scripts.
+        for (redlock, expected) in [(builder.build().unwrap(), 5), (handle(&nodes, &net), 4)] {
+            let start = Instant::now();
+            let took = redlock.lock("a").run(async { start.elapsed() }).await.unwrap();
+            assert_eq!(took, expected * round_trip, "{size} nodes");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_client_of_a_server_needs_only_one_way_to_load_scripts() {
+    for command in ["eval", "script"] {
+        let (nodes, _net, builder) = pipes(1);
+        forbid(&nodes, command);
+        let result = builder.build().unwrap().try_lock("a").await;
+        assert!(matches!(result, Ok(Some(_))), "without {command}: {result:?}");
     }
 }

@@ -234,8 +234,18 @@ impl ConnectAttempt<'_> {
             route.verify(pipeline),
         );
         let check = self.dialer.monitor.check_new_connection(connection, self.started).map(Ok);
-        let (identified, subscribed, ()) = introduce.await?;
-        let ((), check) = try_join(load(pipeline, &identified.missing_scripts), check).await?;
+        if self.previous.is_some() || route.gate.is_some() {
+            // The check must follow the kill of the previous connection and the primary's verification.
+            let (identified, subscribed, ()) = introduce.await?;
+            let ((), check) = try_join(load(pipeline, &identified.missing_scripts), check).await?;
+            return Ok((identified, subscribed, check));
+        }
+        let introduce_and_load = async {
+            let (identified, subscribed, ()) = introduce.await?;
+            load(pipeline, &identified.missing_scripts).await?;
+            Ok((identified, subscribed))
+        };
+        let ((identified, subscribed), check) = try_join(introduce_and_load, check).await?;
         Ok((identified, subscribed, check))
     }
 

@@ -19,7 +19,7 @@ use crate::quorum::node::{Found, HolderId, KeyWatch};
 use crate::quorum::notice::QueueId;
 use crate::redis_node::core::connection::Connection;
 use crate::redis_node::protocol::command::{self, Form};
-use crate::redis_node::protocol::values::{read, words};
+use crate::redis_node::protocol::values::{has_code, read, words};
 use crate::redis_node::wire::tracking::{Listener, enable_tracking, track_next};
 use crate::resources::Name;
 
@@ -123,10 +123,6 @@ fn are_held_by(values: &[Value], holders: &[HolderId]) -> bool {
 /// the command is unknown or the user lacks the ACL permission.
 fn is_refused(reply: &RedisResult<Value>) -> bool {
     has_code(reply, &["NOPERM", "ERR"])
-}
-
-fn has_code(reply: &RedisResult<Value>, codes: &[&str]) -> bool {
-    reply.as_ref().is_err_and(|error| error.code().is_some_and(|code| codes.contains(&code)))
 }
 
 /// Parses the replies to `GETRANGE` and `PTTL` for one key.

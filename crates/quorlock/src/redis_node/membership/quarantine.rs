@@ -60,7 +60,7 @@ use crate::redis_node::protocol::command::{self, Claim, ExpectedRecord, Form, Pe
 use crate::redis_node::protocol::reply::{
     check_failure, fail_if_temporary, is_forbidden_in_scripts, is_temporary, matches_process,
 };
-use crate::redis_node::protocol::values::{read, text, words};
+use crate::redis_node::protocol::values::{has_code, read, text, words};
 use crate::redis_node::wire::in_flight::{NodePipeline, RecordView};
 use crate::redis_node::wire::tracking::{enable_tracking, track_next};
 use crate::runtime::clock::{millis, saturating_add};
@@ -408,8 +408,15 @@ impl Checker {
         let join =
             |form| pipeline.ask(command::join(form, &self.expected, claim, permits, None, tenure));
         let mut reply = join(Form::SetOrEvalsha).await;
-        if reply.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
+        if has_code(&reply, &["NOSCRIPT"]) {
             reply = join(Form::Eval).await;
+            if has_code(&reply, &["NOPERM", "ERR"]) {
+                // `EVAL` may be forbidden, but the handshake may have loaded the script by now.
+                let retried = join(Form::SetOrEvalsha).await;
+                if !has_code(&retried, &["NOSCRIPT"]) {
+                    reply = retried;
+                }
+            }
         }
         if reply.as_ref().is_err_and(is_forbidden_in_scripts) {
             let claim = claim.filter(|claim| !matches!(claim, Claim::NewTracker));

@@ -15,6 +15,11 @@ pub(crate) fn read<T: FromRedisValue>(reply: &RedisResult<Value>) -> Option<T> {
     T::from_redis_value_ref(value).ok()
 }
 
+/// Returns whether `reply` is an error with one of these `codes`.
+pub(crate) fn has_code(reply: &RedisResult<Value>, codes: &[&str]) -> bool {
+    reply.as_ref().is_err_and(|error| error.code().is_some_and(|code| codes.contains(&code)))
+}
+
 /// Returns the contents of a string reply, or `None` if it has another type or is not UTF-8.
 pub(crate) fn text(value: &Value) -> Option<String> {
     match value {
