@@ -359,7 +359,7 @@ fn calls_info(words: &[String]) -> bool {
         "EVAL" | "EVALSHA" => {
             !first.starts_with(MEMBERSHIP_KEY_PREFIX)
                 && words[3..3 + keys].iter().any(|key| key.starts_with(MEMBERSHIP_KEY_PREFIX))
-                && words.last().is_some_and(|last| last != "behind")
+                && words.last().is_some_and(|last| last != "record-only")
         }
         _ => false,
     }
@@ -392,7 +392,7 @@ async fn g1_locks_work_and_restarts_are_detected_if_scripts_cannot_call_info() {
     drop(redlock.lock("a").await.expect("a single-key lock should work"));
     drop(redlock.lock(["a", "b"]).await.expect("a multi-key lock should work"));
     drop(redlock.lock("a").fenced().await.expect("a fenced lock should work"));
-    let is_followed_by_info = |command: &&String| command.contains("behind");
+    let is_followed_by_info = |command: &&String| command.contains("record-only");
     assert!(
         services.iter().all(|service| service
             .received()

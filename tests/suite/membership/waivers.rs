@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorlock::{Builder, Error, Event, NodeErrorKind, NodeStatus, Redlock};
-use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Role};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply, Role};
 use tokio::time::{Instant, sleep};
 
 use crate::support::{Events, MINUTE, MS};
@@ -132,4 +132,24 @@ async fn the_error_suggests_the_parameter_only_for_local_servers() {
         assert_eq!(message.contains("`?quarantine=off`"), is_suggested, "{message}");
         assert_eq!(message.contains("a lock to two clients"), is_suggested, "{message}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_without_tracking_only_a_client_that_waives_the_quarantine_skips_info() {
+    let servers = Servers::new(1);
+    let node = &servers.0[0];
+    node.refuse_tracking();
+    let [waiving, strict] = [OFF, ""].map(|query| servers.client(query));
+    drop(strict.lock("a").wait_for(2 * MINUTE).await.unwrap());
+    waiving.connect().await.unwrap();
+
+    node.restart_unseen();
+    assert!(waiving.try_lock("b").await.unwrap().is_some());
+    assert!(strict.try_lock("c").await.is_err(), "the restart should be noticed");
+    drop(waiving.lock("d").await.unwrap());
+
+    node.override_reply("info", Reply::Error("ERR not expected".to_owned()));
+    assert!(waiving.try_lock("e").await.unwrap().is_some());
+    assert!(waiving.try_lock("f").fenced().await.unwrap().is_some());
+    assert!(waiving.try_read("g").await.unwrap().is_some());
 }

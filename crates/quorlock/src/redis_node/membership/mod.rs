@@ -6,7 +6,7 @@
 //! the "delayed restart" in the Redis documentation. Renewals and releases continue.
 //!
 //! A client whose URL has `quarantine=off` *waives* the quarantine. It checks the node and writes the
-//! record like any other client, and only decides differently.
+//! record like any other client, but its acquires do not look for a restart (`ProcessCheck`).
 //!
 //! # The membership record
 //!

@@ -56,7 +56,9 @@ use crate::redis_node::membership::other_records::{self, OtherRecords};
 use crate::redis_node::membership::servers::Servers;
 use crate::redis_node::membership::small_cluster;
 use crate::redis_node::membership::takeover::{is_expiring, users_of_record};
-use crate::redis_node::protocol::command::{self, Claim, ExpectedRecord, Form, Permits};
+use crate::redis_node::protocol::command::{
+    self, Claim, ExpectedRecord, Form, Permits, ProcessCheck,
+};
 use crate::redis_node::protocol::reply::{
     check_failure, fail_if_temporary, is_forbidden_in_scripts, is_temporary, matches_process,
 };
@@ -102,8 +104,7 @@ enum Tracking {
     Active,
     /// The record is not tracked, so each acquire compares it.
     Unsupported,
-    /// Like `Unsupported`, but scripts may not call `INFO`, so the client sends its own `INFO`
-    /// after each acquire.
+    /// Like `Unsupported`, but scripts may not call `INFO`.
     UnsupportedWithoutInfo,
     /// The record changed after the script ran but before tracking began, so the result is stale.
     Late,
@@ -530,11 +531,19 @@ impl Checker {
 
     /// Returns the view of the record that later grants on this connection are validated against.
     fn view(&self, joined: JoinReply, tracking: Tracking, changes: u64) -> RecordView {
+        // A group's new process also starts a pause, which no client may waive.
+        let process_check = if self.address.waives_quarantine && !self.expected.is_group {
+            ProcessCheck::Skipped
+        } else if tracking == Tracking::UnsupportedWithoutInfo {
+            ProcessCheck::AfterScript
+        } else {
+            ProcessCheck::InScript
+        };
         let record = joined.is_accepted().then(|| {
             Arc::new(ExpectedRecord {
                 key: self.expected.record_key.clone(),
                 value: joined.record,
-                info_follows: tracking == Tracking::UnsupportedWithoutInfo,
+                process_check,
             })
         });
         RecordView { changes, is_tracked: tracking == Tracking::Active, record }

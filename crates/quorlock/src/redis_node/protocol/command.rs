@@ -123,9 +123,24 @@ impl NativeDelete {
 pub(crate) struct ExpectedRecord {
     pub(crate) key: String,
     pub(crate) value: String,
-    /// Whether the client sends `INFO` after each acquire because the server forbids `INFO` in
-    /// scripts.
-    pub(crate) info_follows: bool,
+    pub(crate) process_check: ProcessCheck,
+}
+
+impl ExpectedRecord {
+    pub(crate) fn info_follows(&self) -> bool {
+        self.process_check == ProcessCheck::AfterScript
+    }
+}
+
+/// How an acquire verifies that the membership record still names the running server process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ProcessCheck {
+    /// The script calls `INFO`.
+    InScript,
+    /// The client sends `INFO` after the script, because the server forbids it in scripts.
+    AfterScript,
+    /// A restart would only start a quarantine that the client waives.
+    Skipped,
 }
 
 impl ToRedisArgs for Name {
@@ -280,7 +295,7 @@ pub(crate) fn pack(
         Some(bytes) => out.extend_from_slice(bytes),
         None => encode(out),
     }
-    if expected.is_some_and(|record| record.info_follows) {
+    if expected.is_some_and(ExpectedRecord::info_follows) {
         out.extend_from_slice(INFO);
     }
 }
@@ -359,9 +374,8 @@ fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&Exp
 /// | `assign` | | indices of the free locks |
 /// | `priority` | | TTL, the age of the waiter and whether it claims priority, or 0 |
 ///
-/// An `expected` record appends its key to `KEYS` and its value to `ARGV`. If the server forbids
-/// `INFO` in scripts, a final argument `behind` indicates that the client sends `INFO` after the
-/// script.
+/// An `expected` record appends its key to `KEYS` and its value to `ARGV`. A final argument
+/// `record-only` tells the script not to call `INFO` (see [`ProcessCheck`]).
 fn write_arguments(
     cmd: &mut Cmd,
     request: &NodeRequest,
@@ -415,7 +429,9 @@ fn write_arguments(
         cmd.arg(millis(retention(request.ttl)));
     }
     cmd.arg(expected.map(|record| &record.value));
-    cmd.arg(expected.filter(|record| record.info_follows).map(|_| "behind"));
+    if expected.is_some_and(|record| record.process_check != ProcessCheck::InScript) {
+        cmd.arg("record-only");
+    }
 }
 
 /// Writes the last arguments of `queue.lua`.

@@ -36,7 +36,7 @@ pub(crate) fn read(
         return read_batched(response, request);
     }
     let response = match (response, expected) {
-        (response, Some(record)) if record.info_follows => verify_with_info(record, response),
+        (response, Some(record)) if record.info_follows() => verify_with_info(record, response),
         (response, _) => response,
     };
     let response = match response {

@@ -17,12 +17,12 @@ macro_rules! lua {
 }
 
 /// Acquires a lock by setting either all of its keys or none of them.
-pub const ACQUIRE: &str = lua!("same_process" "set_all" "acquire");
+pub const ACQUIRE: &str = lua!("info_field" "same_process" "set_all" "acquire");
 /// Acquires a lock like `ACQUIRE`, and also raises the fence counters of its keys.
 ///
 /// The fast path comes before the helper functions, which it does not need. Not having to define
 /// them saves the server 5% of the script's run time.
-pub const ACQUIRE_FENCED: &str = lua!("acquire_fenced_fast_path" "same_process" "value_of" "fence_counters" "set_all" "acquire_fenced");
+pub const ACQUIRE_FENCED: &str = lua!("acquire_fenced_fast_path" "info_field" "same_process" "value_of" "fence_counters" "set_all" "acquire_fenced");
 /// Confirms a fencing token.
 pub const CERTIFY: &str = lua!("value_of" "fence_counters" "certify");
 /// Renews a held lock.
@@ -36,7 +36,7 @@ pub const EXPIRE: &str = lua!("value_of" "expire");
 /// Deletes the keys of a batch of single-resource locks.
 pub const RELEASE_TOGETHER: &str = lua!("release_together");
 /// Acquires, renews or repairs a read lock.
-pub const READ: &str = lua!("same_process" "value_of" "readers" "read");
+pub const READ: &str = lua!("info_field" "same_process" "value_of" "readers" "read");
 /// Releases a read lock.
 pub const LEAVE: &str = lua!("value_of" "readers" "leave");
 /// Temporarily blocks new readers on behalf of a waiting writer, or lifts that block.
@@ -53,7 +53,7 @@ pub const WATCH: &str = lua!("watch");
 /// being preloaded.
 pub const HOLDERS: &str = lua!("value_of" "readers" "holders");
 /// Checks a node before it may grant locks, and writes its membership record.
-pub const JOIN: &str = lua!("join");
+pub const JOIN: &str = lua!("info_field" "join");
 /// Lets a new node grant locks without a quarantine. This script is rarely used, so it is sent with
 /// `EVAL` instead of being preloaded.
 pub const BOOTSTRAP: &str = lua!("bootstrap");

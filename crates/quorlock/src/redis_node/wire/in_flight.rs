@@ -44,7 +44,7 @@ impl Batchable for InFlight {
 
     fn reply_count(&self) -> usize {
         match self.compared() {
-            Some(compared) if compared.info_follows => command::REPLIES_WITH_INFO,
+            Some(compared) if compared.info_follows() => command::REPLIES_WITH_INFO,
             _ => 1,
         }
     }

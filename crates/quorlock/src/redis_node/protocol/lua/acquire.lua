@@ -7,7 +7,7 @@
 -- ARGV[1]  the lock value
 -- ARGV[2]  the TTL in milliseconds
 -- ARGV[3]  optional: the membership record that the client expects
--- ARGV[4]  optional: `behind` (see `same_process.lua`)
+-- ARGV[4]  optional: `record-only` (see `same_process.lua`)
 --
 -- Reply:
 --    1  Granted. Every key holds the lock value.
@@ -18,7 +18,7 @@ local locks = ARGV[3] and #KEYS - 1 or #KEYS
 if ARGV[3] and not is_same_process(KEYS[#KEYS], ARGV[3]) then
   return -2
 end
-if redis.call('EXISTS', unpack(KEYS, 1, locks)) > 0 then
+if locks > 1 and redis.call('EXISTS', unpack(KEYS, 1, locks)) > 0 then
   return 0
 end
 return set_all(KEYS, locks) and 1 or 0

@@ -14,7 +14,7 @@
 --          counters are raised to at least this value, unless it is implausibly high.
 -- ARGV[4]  how long to keep the counters, in milliseconds
 -- ARGV[5]  optional: the membership record that the client expects
--- ARGV[6]  optional: `behind` (see `same_process.lua`)
+-- ARGV[6]  optional: `record-only` (see `same_process.lua`)
 --
 -- Reply, unless `acquire_fenced_fast_path.lua` has already returned:
 --   { 1, counter }  Granted. Every key holds the lock value, and every counter is `counter`.

@@ -66,7 +66,7 @@ end
 
 local info = clients_info or redis.call('INFO')
 local function field(name)
-  return string.match(info, '\n' .. name .. ':([^\r\n]*)') or ''
+  return info_field(info, name)
 end
 local function has_option(word)
   return string.find(ARGV[3], word, 1, true) ~= nil

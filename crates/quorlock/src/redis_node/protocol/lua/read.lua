@@ -9,7 +9,7 @@
 --          `repair` does not, and is sent only after a quorum has renewed the lease in the same
 --          round.
 -- ARGV[4]  optional, `acquire` only: the membership record that the client expects
--- ARGV[5]  optional: `behind` (see `same_process.lua`)
+-- ARGV[5]  optional: `record-only` (see `same_process.lua`)
 --
 -- Reply (only the first changes anything):
 --   { 1, left }  The reader holds every key for at least the TTL. `left` is the smallest remaining

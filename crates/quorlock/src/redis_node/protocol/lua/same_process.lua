@@ -7,15 +7,13 @@ local function is_same_process(key, record)
   if redis.call('GET', key) ~= record then
     return false
   end
-  -- A last argument of `behind` means that the server forbids `INFO` in scripts. The client then
-  -- sends `INFO` directly after the script and checks the process itself.
-  if ARGV[#ARGV] == 'behind' then
+  -- With this last argument, the client checks the process itself or does not need to (see
+  -- `ProcessCheck` in `command.rs`).
+  if ARGV[#ARGV] == 'record-only' then
     return true
   end
-  local info = redis.call('INFO', 'server') .. redis.call('INFO', 'replication')
-  local function field(name)
-    return string.match(info, '\n' .. name .. ':([^\r\n]*)') or ''
-  end
-  return string.find(record, ' ' .. field('run_id') .. ':' .. field('master_replid') .. ' ', 1, true) ~= nil
+  local run_id = info_field(redis.call('INFO', 'server'), 'run_id')
+  local replication_id = info_field(redis.call('INFO', 'replication'), 'master_replid')
+  return string.find(record, ' ' .. run_id .. ':' .. replication_id .. ' ', 1, true) ~= nil
 end
 

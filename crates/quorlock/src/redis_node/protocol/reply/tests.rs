@@ -5,6 +5,7 @@ use crate::redis_node::protocol::command::NativeDelete;
 use crate::resources::Keys;
 
 use super::*;
+use crate::redis_node::protocol::command::ProcessCheck;
 
 #[test]
 fn a_fence_counter_is_the_proposal_or_what_the_node_returns() {
@@ -259,7 +260,7 @@ fn info(text: &str) -> Value {
 #[test]
 fn a_response_counts_only_if_the_following_info_matches_the_record() {
     let (key, value) = ("quorlock:marker".to_owned(), "1 run:data 0 60000 nodes".to_owned());
-    let expected = ExpectedRecord { key, value, info_follows: true };
+    let expected = ExpectedRecord { key, value, process_check: ProcessCheck::AfterScript };
     let read = |response: Value, run: &str, data: &str| {
         let server = info(&format!("# Server\r\nrun_id:{run}\r\n"));
         let replication = info(&format!("# Replication\r\nmaster_replid:{data}\r\n"));
