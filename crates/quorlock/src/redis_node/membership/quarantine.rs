@@ -409,14 +409,10 @@ impl Checker {
         let join =
             |form| pipeline.ask(command::join(form, &self.expected, claim, permits, None, tenure));
         let mut reply = join(Form::SetOrEvalsha).await;
-        if has_code(&reply, &["NOSCRIPT"]) {
-            reply = join(Form::Eval).await;
-            if has_code(&reply, &["NOPERM", "ERR"]) {
-                // `EVAL` may be forbidden, but the handshake may have loaded the script by now.
-                let retried = join(Form::SetOrEvalsha).await;
-                if !has_code(&retried, &["NOSCRIPT"]) {
-                    reply = retried;
-                }
+        // A first connection loads missing scripts concurrently, so the hash may work the second time.
+        for form in [Form::SetOrEvalsha, Form::Eval] {
+            if has_code(&reply, &["NOSCRIPT"]) {
+                reply = join(form).await;
             }
         }
         if reply.as_ref().is_err_and(is_forbidden_in_scripts) {
