@@ -8,6 +8,7 @@ mod permissions;
 mod reconnects;
 mod slow_credentials;
 mod slow_nodes;
+mod temporary_refusals;
 mod tls;
 mod tracking;
 mod transient_errors;

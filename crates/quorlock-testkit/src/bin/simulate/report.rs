@@ -69,6 +69,7 @@ const COMMON: [&str; 67] = [
     "progress of readers and writers",
     "progress of slots",
     "progress on several names",
+    "progress with a backlog",
     "progress with a failed minority",
     "progress with a slow minority",
     "progress with server pauses",

@@ -9,5 +9,6 @@
 mod attempts;
 pub(crate) mod handshake;
 mod progress;
+mod retries;
 mod silence;
 pub(crate) mod task;

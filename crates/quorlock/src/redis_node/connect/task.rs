@@ -18,6 +18,7 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::observe::Event;
 use crate::redis_node::connect::attempts::{Dialed, RECONNECT, back_off, first_of_attempts};
 use crate::redis_node::connect::handshake::Dialer;
+use crate::redis_node::connect::retries::repeat_refused_steps;
 use crate::redis_node::connect::silence::SilenceDetector;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::Connection;
@@ -186,6 +187,7 @@ fn watch_connection<'a>(
         SilenceDetector::new(node, &connection.pipeline).detect().map(Change::Silent).boxed(),
         node.doubted(Doubt::Replaced).map(|()| Change::Closed(NodeErrorKind::NoAnswer)).boxed(),
         dialer.monitor.keep_checked(connection).map(Change::Closed).boxed(),
+        repeat_refused_steps(dialer, connection).map(Change::Closed).boxed(),
         node.resend_due().map(|never| match never {}).boxed(),
         unwanted.map(|()| Change::Unwanted).boxed(),
     ])

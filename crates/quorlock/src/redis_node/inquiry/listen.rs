@@ -19,7 +19,7 @@ use crate::quorum::node::{Found, HolderId, KeyWatch};
 use crate::quorum::notice::QueueId;
 use crate::redis_node::core::connection::Connection;
 use crate::redis_node::protocol::command::{self, Form};
-use crate::redis_node::protocol::values::{read, words};
+use crate::redis_node::protocol::values::{has_code, read, words};
 use crate::redis_node::wire::tracking::{Listener, enable_tracking, track_next};
 use crate::resources::Name;
 
@@ -49,6 +49,10 @@ pub(crate) async fn listen(
     let replies = connection.pipeline.ask_all(&commands).await;
     if replies.iter().any(is_refused) {
         connection.invalidations.refuse_listeners();
+        return None;
+    }
+    if replies[..ahead].iter().any(Result::is_err) {
+        // Tracking is still off, so the next step would seem to be refused permanently.
         return None;
     }
     let found = replies[ahead..].chunks(2).map(found).collect::<Option<Vec<_>>>()?;
@@ -119,10 +123,6 @@ fn are_held_by(values: &[Value], holders: &[HolderId]) -> bool {
 /// the command is unknown or the user lacks the ACL permission.
 fn is_refused(reply: &RedisResult<Value>) -> bool {
     has_code(reply, &["NOPERM", "ERR"])
-}
-
-fn has_code(reply: &RedisResult<Value>, codes: &[&str]) -> bool {
-    reply.as_ref().is_err_and(|error| error.code().is_some_and(|code| codes.contains(&code)))
 }
 
 /// Parses the replies to `GETRANGE` and `PTTL` for one key.

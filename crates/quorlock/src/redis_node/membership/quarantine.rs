@@ -52,13 +52,17 @@ use crate::redis_node::group::tenure::PAUSE;
 use crate::redis_node::group::wrong_url::cluster_member;
 use crate::redis_node::membership::join_reply::{JoinReply, RecordState, Start};
 use crate::redis_node::membership::other_clients::OtherClients;
-use crate::redis_node::membership::other_records::OtherRecords;
+use crate::redis_node::membership::other_records::{self, OtherRecords};
 use crate::redis_node::membership::servers::Servers;
 use crate::redis_node::membership::small_cluster;
 use crate::redis_node::membership::takeover::{is_expiring, users_of_record};
-use crate::redis_node::protocol::command::{self, Claim, ExpectedRecord, Form, Permits};
-use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, matches_process};
-use crate::redis_node::protocol::values::{read, text, words};
+use crate::redis_node::protocol::command::{
+    self, Claim, ExpectedRecord, Form, Permits, ProcessCheck,
+};
+use crate::redis_node::protocol::reply::{
+    check_failure, fail_if_temporary, is_forbidden_in_scripts, is_temporary, matches_process,
+};
+use crate::redis_node::protocol::values::{has_code, read, text, words};
 use crate::redis_node::wire::in_flight::{NodePipeline, RecordView};
 use crate::redis_node::wire::tracking::{enable_tracking, track_next};
 use crate::runtime::clock::{millis, saturating_add};
@@ -66,9 +70,6 @@ use crate::runtime::clock::{millis, saturating_add};
 /// The maximum number of tries in one check. If the record is still changing after that, the last
 /// result is used, and each acquire compares the record until the next check.
 const MAX_TRIES: usize = 3;
-/// The bounds on the wait for the other nodes' records, which otherwise lasts for one request timeout.
-/// Those nodes may still be connecting, and this node's own connection attempt must not time out.
-const OTHER_RECORDS_TIMEOUT: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
 
 /// Checks one node against this client's settings.
 #[derive(Clone)]
@@ -87,8 +88,8 @@ pub(crate) struct Checker {
 
 /// The reason for a node check.
 pub(super) enum CheckReason<'a> {
-    /// The connection has just been opened.
-    Connected,
+    /// The connection has just been opened, by an attempt that started at this time.
+    Connected(Instant),
     /// The result of the previous check may be out of date.
     Recheck,
     /// This client wrote the given record, and requests that the quarantine be measured from the
@@ -103,8 +104,7 @@ enum Tracking {
     Active,
     /// The record is not tracked, so each acquire compares it.
     Unsupported,
-    /// Like `Unsupported`, but scripts may not call `INFO`, so the client sends its own `INFO`
-    /// after each acquire.
+    /// Like `Unsupported`, but scripts may not call `INFO`.
     UnsupportedWithoutInfo,
     /// The record changed after the script ran but before tracking began, so the result is stale.
     Late,
@@ -126,6 +126,8 @@ struct Findings {
     has_forgotten: bool,
     /// Whether a group's tenure has just been confirmed, so that the next run needs no roll call.
     is_confirmed: bool,
+    /// When the connection attempt started, if the check is part of one.
+    connecting_since: Option<Instant>,
 }
 
 impl Findings {
@@ -155,6 +157,9 @@ impl Checker {
         }
         let changes = connection.invalidations.changes();
         let reply = connection.pipeline.ask(words(&["GET", &self.expected.record_key])).await;
+        if let Err(failure) = fail_if_temporary(&reply) {
+            return NodeCheck::failed(failure, changes);
+        }
         let record: String = read(&reply).unwrap_or_default();
         let mut checker = self.clone();
         if let Some(max_ttl) = self.expected.other_max_ttl(&record).and_then(|it| it.parse().ok()) {
@@ -184,11 +189,15 @@ impl Checker {
         reason: CheckReason<'_>,
     ) -> NodeCheck {
         let claim = match reason {
-            CheckReason::Connected => connection.can_track().then_some(Claim::NewTracker),
+            CheckReason::Connected(_) => connection.can_track().then_some(Claim::NewTracker),
             CheckReason::Recheck => None,
             CheckReason::CountFromStart(record) => Some(Claim::Own(record.to_owned())),
         };
-        let is_confirmed = matches!(reason, CheckReason::Connected);
+        let connecting_since = match reason {
+            CheckReason::Connected(started) => Some(started),
+            CheckReason::Recheck | CheckReason::CountFromStart(_) => None,
+        };
+        let is_confirmed = connecting_since.is_some();
         // A record is never replaced while it is unknown whether other clients use it.
         let users = (self.other_max_ttl != OtherMaxTtl::Replace).then_some(OtherClients::Unknown);
         let permits = Permits {
@@ -196,7 +205,14 @@ impl Checker {
             anonymous_server: self.is_plain_lock(),
             cluster_member: false,
         };
-        let mut findings = Findings { claim, permits, users, is_confirmed, ..Findings::default() };
+        let mut findings = Findings {
+            claim,
+            permits,
+            users,
+            is_confirmed,
+            connecting_since,
+            ..Findings::default()
+        };
         for _ in 1..MAX_TRIES {
             let (check, is_late) = self.check_once(connection, node, &mut findings).await;
             if !is_late && connection.invalidations.changes() == check.view.changes {
@@ -227,8 +243,14 @@ impl Checker {
                 Ok(reply) => reply,
                 Err(failure) => return (NodeCheck::failed(failure, changes), false),
             };
+            // The script does not read the record of a replica.
+            if joined.state != RecordState::Replica {
+                self.other_records.note_record(self.index, &joined.record);
+            }
             if joined.state == RecordState::Missing && !findings.permits.new_record {
-                if let Some(conflict) = self.conflict_with_other_records(node).await {
+                let conflict =
+                    self.conflict_with_other_records(node, active_at, findings.connecting_since);
+                if let Some(conflict) = conflict.await {
                     return (NodeCheck::failed(conflict, changes), false);
                 }
                 findings.permits.new_record = true;
@@ -237,7 +259,10 @@ impl Checker {
             if findings.users.is_none() && self.expected.other_max_ttl(&joined.record).is_some() {
                 // The record has a different `max_ttl`. It can be replaced if no client uses it.
                 let users = users_of_record(connection, node, &self.expected, &joined.record);
-                findings.users = Some(users.await);
+                match users.await {
+                    Ok(users) => findings.users = Some(users),
+                    Err(failure) => return (NodeCheck::failed(failure, changes), false),
+                }
                 if findings.users == Some(OtherClients::None) {
                     findings.claim = Some(Claim::Unused(joined.record));
                 }
@@ -276,13 +301,19 @@ impl Checker {
         self.address.waives_quarantine && self.expected.is_single_server()
     }
 
-    async fn conflict_with_other_records(&self, node: &NodeCore) -> Option<Failure> {
-        let [shortest, longest] = OTHER_RECORDS_TIMEOUT;
-        let timeout = if self.address.waives_quarantine {
-            shortest
-        } else {
-            self.time_limit.clamp(shortest, longest)
-        };
+    /// `asked_at` is when this node was asked for its own record.
+    async fn conflict_with_other_records(
+        &self,
+        node: &NodeCore,
+        asked_at: Instant,
+        connecting_since: Option<Instant>,
+    ) -> Option<Failure> {
+        let now = node.clock.now();
+        let round_trip = now.saturating_duration_since(asked_at);
+        let connecting = now.saturating_duration_since(connecting_since.unwrap_or(now));
+        let time_limit =
+            if self.address.waives_quarantine { Duration::ZERO } else { self.time_limit };
+        let timeout = other_records::timeout(time_limit, round_trip, connecting);
         self.other_records.conflict(self.index, &self.expected, node.sleep(timeout)).await
     }
 
@@ -352,7 +383,7 @@ impl Checker {
             Err(why) if why.is_redirection() => false,
             result => return result,
         };
-        if !self.expected.is_single_server() || !small_cluster::is_small(connection).await {
+        if !self.expected.is_single_server() || !small_cluster::is_small(connection).await? {
             return Err(cluster_member(&self.address));
         }
         if !is_primary || !self.is_plain_lock() {
@@ -378,8 +409,11 @@ impl Checker {
         let join =
             |form| pipeline.ask(command::join(form, &self.expected, claim, permits, None, tenure));
         let mut reply = join(Form::SetOrEvalsha).await;
-        if reply.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
-            reply = join(Form::Eval).await;
+        // A first connection loads missing scripts concurrently, so the hash may work the second time.
+        for form in [Form::SetOrEvalsha, Form::Eval] {
+            if has_code(&reply, &["NOSCRIPT"]) {
+                reply = join(form).await;
+            }
         }
         if reply.as_ref().is_err_and(is_forbidden_in_scripts) {
             let claim = claim.filter(|claim| !matches!(claim, Claim::NewTracker));
@@ -392,6 +426,9 @@ impl Checker {
             return Ok((joined, Tracking::Unsupported));
         }
         let tracking = match read_tracked(pipeline, &self.expected.record_key).await {
+            Err(error) if is_temporary(&error) || error.is_cluster_error() => {
+                return Err(check_failure(error));
+            }
             Err(_) => Tracking::Unsupported,
             Ok(record) if record.as_ref() == Some(&joined.record) => Tracking::Active,
             Ok(_) => Tracking::Late,
@@ -408,12 +445,21 @@ impl Checker {
         permits: Permits,
         tenure: Option<[u64; 2]>,
     ) -> RedisResult<Value> {
-        let info: String = read(&pipeline.ask(words(&["INFO"])).await).unwrap_or_default();
+        let info: String = match pipeline.ask(words(&["INFO"])).await {
+            Err(error) if is_temporary(&error) => return Err(error),
+            reply => read(&reply).unwrap_or_default(),
+        };
         let join = command::join(Form::Eval, &self.expected, claim, permits, Some(&info), tenure);
         let commands = [join, words(&["INFO", "server"]), words(&["INFO", "replication"])];
         let mut replies = pipeline.ask_all(&commands).await.into_iter();
         let reply = replies.next().transpose()?.unwrap_or(Value::Nil);
-        let infos: Vec<_> = replies.map(Result::unwrap_or_default).collect();
+        let mut infos = Vec::new();
+        for info in replies {
+            match info {
+                Err(error) if is_temporary(&error) => return Err(error),
+                info => infos.push(info.unwrap_or_default()),
+            }
+        }
         match JoinReply::read(&reply) {
             Ok(joined) if joined.is_accepted() && !matches_process(&joined.record, &infos) => {
                 Err(std::io::Error::other("the server restarted during the node check").into())
@@ -481,11 +527,19 @@ impl Checker {
 
     /// Returns the view of the record that later grants on this connection are validated against.
     fn view(&self, joined: JoinReply, tracking: Tracking, changes: u64) -> RecordView {
+        // A group's new process also starts a pause, which no client may waive.
+        let process_check = if self.address.waives_quarantine && !self.expected.is_group {
+            ProcessCheck::Skipped
+        } else if tracking == Tracking::UnsupportedWithoutInfo {
+            ProcessCheck::AfterScript
+        } else {
+            ProcessCheck::InScript
+        };
         let record = joined.is_accepted().then(|| {
             Arc::new(ExpectedRecord {
                 key: self.expected.record_key.clone(),
                 value: joined.record,
-                info_follows: tracking == Tracking::UnsupportedWithoutInfo,
+                process_check,
             })
         });
         RecordView { changes, is_tracked: tracking == Tracking::Active, record }
