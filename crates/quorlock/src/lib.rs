@@ -197,6 +197,9 @@
 //!   `CryptoProvider` if the program has installed one, and otherwise uses ring.
 //! - `tls-insecure` enables `tls`, and lets a URL turn off certificate verification with
 //!   `?skip_verify=true`. Anyone on the network can then impersonate that server.
+//! - `tls-aws-lc-rs` and `tls-aws-lc-rs-insecure` are the same with aws-lc-rs instead of ring. Use
+//!   them if your program uses rustls with its default provider, as reqwest does. When both providers
+//!   are compiled in, rustls panics in code that does not choose one.
 //! - `tracing` adds `TracingObserver`, which logs events with the `tracing` crate.
 //!
 //! # The manual

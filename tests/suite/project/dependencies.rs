@@ -1,6 +1,6 @@
 //! Checks the dependency rules that `cargo deny` does not cover (see `deny.toml`).
 //!
-//! These tests read the output of `cargo metadata` and build nothing.
+//! These tests read the output of `cargo metadata` and `cargo tree`, and build nothing.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,10 +23,16 @@ fn packages() -> Vec<Value> {
     packages
 }
 
-fn metadata(extra_args: &[&str]) -> Result<Value, String> {
+fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.current_dir(root());
+    cargo
+}
+
+fn metadata(extra_args: &[&str]) -> Result<Value, String> {
+    let mut cargo = cargo();
     cargo.args(["metadata", "--format-version=1", "--all-features", "--locked"]).args(extra_args);
-    let output = cargo.current_dir(root()).output().expect("cargo should start");
+    let output = cargo.output().expect("cargo should start");
     if !output.status.success() {
         return Err(String::from_utf8_lossy(&output.stderr).into_owned());
     }
@@ -53,7 +59,8 @@ fn assert_none(violations: impl IntoIterator<Item = String>) {
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
-/// This ensures that `cargo test --workspace` tests every feature.
+/// This ensures that `cargo test --workspace` tests every feature. Internal features follow from
+/// the others, and aws-lc takes too long to build, so `scripts/tls` tests it.
 #[test]
 fn the_suite_enables_every_feature_of_the_library() {
     let packages = packages();
@@ -61,8 +68,34 @@ fn the_suite_enables_every_feature_of_the_library() {
     assert!(features.len() >= 4, "too few features were found: {features:?}");
     let dependencies = find(&packages, "quorlock-tests")["dependencies"].as_array().unwrap();
     let enabled = find(dependencies, "quorlock")["features"].as_array().unwrap();
-    let missing = features.keys().filter(|name| !enabled.iter().any(|on| on == name.as_str()));
+    let expected = features.keys().filter(|it| !it.starts_with('_') && !it.contains("aws-lc"));
+    let missing = expected.filter(|name| !enabled.iter().any(|on| on == name.as_str()));
     assert_none(missing.map(|name| format!("tests/Cargo.toml does not enable `{name}`")));
+}
+
+/// Returns the crypto libraries that Cargo builds with these arguments.
+fn crypto_libraries(args: &[&str]) -> Vec<&'static str> {
+    let mut tree = cargo();
+    tree.args(["tree", "--locked", "--prefix=none"]).args(args);
+    let output = tree.output().expect("cargo should start");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let crates = String::from_utf8_lossy(&output.stdout);
+    let is_built = |name: &&str| crates.contains(&format!("\n{name} v"));
+    ["ring", "aws-lc-rs"].into_iter().filter(is_built).collect()
+}
+
+/// A second provider would make rustls panic in a program's own code.
+#[test]
+fn each_tls_feature_enables_only_its_own_provider() {
+    for (feature, provider) in [("tls-insecure", "ring"), ("tls-aws-lc-rs-insecure", "aws-lc-rs")] {
+        let args = ["--package=quorlock", "--edges=normal", "--features", feature];
+        assert_eq!(crypto_libraries(&args), [provider]);
+    }
+}
+
+#[test]
+fn the_tests_and_the_demo_do_not_build_aws_lc() {
+    assert_eq!(crypto_libraries(&["--workspace"]), ["ring"]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::error::Error as StdError;
 use std::io;
 use std::sync::Arc;
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 use tokio_rustls::rustls::{CertificateError, Error as TlsError};
 
 /// The longest command name that is taken from a server's reply.
@@ -188,7 +188,7 @@ impl Cause {
         if let Some(ServerReply(reply)) = error.downcast_ref() {
             return Self::of_reply(reply);
         }
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         if let Some(error) = error.downcast_ref::<TlsError>() {
             return Self::of_tls_error(error);
         }
@@ -209,7 +209,7 @@ impl Cause {
         Self::of_error(error.source()?)
     }
 
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     fn of_tls_error(error: &TlsError) -> Option<Self> {
         use CertificateError::{Expired, ExpiredContext, NotValidForName, NotValidForNameContext};
         match error {
@@ -320,7 +320,7 @@ mod tests {
     /// With TLS 1.3, a server rejects the client's certificate only after the handshake, so the
     /// error arrives through the parser for replies.
     #[test]
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     fn a_tls_error_is_found_inside_an_error_of_the_redis_client() {
         use tokio_rustls::rustls::AlertDescription;
         let certificate = TlsError::InvalidCertificate;

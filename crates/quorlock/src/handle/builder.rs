@@ -31,10 +31,10 @@ use crate::runtime::Entropy;
 use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
 use crate::runtime::own_thread::RuntimeThread;
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 use std::path::PathBuf;
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 use crate::redis_node::Certificates;
 #[cfg(feature = "redis-1")]
 use crate::redis_node::{RedisClient, addresses_from_clients};
@@ -48,7 +48,7 @@ impl Redlock {
     ///
     /// - `redis://[user:password@]host[:port][/db]` connects over TCP. The port defaults to 6379
     ///   and the database to 0.
-    /// - `rediss://...` connects over TLS, and requires the `tls` feature.
+    /// - `rediss://...` connects over TLS, and requires the `tls` or `tls-aws-lc-rs` feature.
     /// - `unix:///path` connects to a Unix socket.
     /// - `redis+sentinel://[user:password@]host[:port][,host...]/group[/db]` uses a primary that at
     ///   least three sentinels monitor. The hosts are sentinels, and their port defaults to 26379.
@@ -100,7 +100,7 @@ impl Redlock {
     /// [`build`](Builder::build) rejects clients that carry their own certificates. Configure
     /// certificates with [`tls_roots`](Builder::tls_roots) and
     /// [`tls_identity`](Builder::tls_identity) instead. A client that uses `insecure` requires the
-    /// `tls-insecure` feature.
+    /// `tls-insecure` or `tls-aws-lc-rs-insecure` feature.
     ///
     /// This method takes the `Client` type of redis-rs 1.x. If you use another major version, pass
     /// URLs to [`builder`](Self::builder). Support for a later major version would be added as a
@@ -147,7 +147,7 @@ pub struct Builder {
     credentials: Option<AskCredentials>,
     sentinel_credentials: Option<AskCredentials>,
     other_max_ttl: OtherMaxTtl,
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     certificates: Certificates,
     // The test kit replaces the remaining fields to run without the operating system.
     clock: Arc<dyn Clock>,
@@ -168,7 +168,7 @@ impl Builder {
             credentials: None,
             sentinel_credentials: None,
             other_max_ttl: OtherMaxTtl::Replace,
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "_tls")]
             certificates: Certificates::default(),
             clock: Arc::new(SystemClock),
             spawner: Arc::new(TokioSpawner::default()),
@@ -477,7 +477,7 @@ impl Builder {
     /// down with that error.
     ///
     /// Defaults to the system's root certificates.
-    #[cfg(feature = "tls")]
+    #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
     pub fn tls_roots(mut self, file: impl Into<PathBuf>) -> Self {
         self.certificates.roots = Some(file.into());
         self
@@ -490,7 +490,7 @@ impl Builder {
     /// every new connection, so you can rotate them while the process is running.
     ///
     /// Defaults to no client certificate.
-    #[cfg(feature = "tls")]
+    #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
     pub fn tls_identity(
         mut self,
         certificates: impl Into<PathBuf>,
@@ -502,7 +502,7 @@ impl Builder {
 
     /// Uses `contents` instead of reading the TLS file `file`. This is for the `quorlock` CLI,
     /// which accepts pipes, and is not part of the stable API.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     #[doc(hidden)]
     pub fn tls_file_contents(mut self, file: PathBuf, contents: Vec<u8>) -> Self {
         self.certificates.preloaded.0.insert(file, contents);
@@ -643,7 +643,7 @@ impl Builder {
         self.settings.check()?;
         let label = Label::parse(&self.label)?;
         let sockets = Sockets {
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "_tls")]
             certificates: self.certificates,
             ..Sockets::default()
         };

@@ -107,7 +107,7 @@ use self::protocol::values::words;
 pub(crate) use self::wire::credentials::AskCredentials;
 use self::wire::credentials::Credentials;
 pub(crate) use self::wire::transport::Sockets;
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 pub(crate) use self::wire::transport::tls::Certificates;
 pub use self::wire::transport::{Abort, Connector, Wire};
 use crate::error::{Failure, NodeErrorKind};

@@ -7,7 +7,7 @@ use redis::{Client, ConnectionAddr};
 
 use crate::error::invalid_input::InvalidInput;
 use crate::redis_node::address::host::host_and_port;
-use crate::redis_node::address::url::{NEEDS_INSECURE_FEATURE, Parameters};
+use crate::redis_node::address::url::{NEEDS_INSECURE_FEATURE, NEEDS_TLS_FEATURE, Parameters};
 use crate::redis_node::address::{Address, Reason, Server, read_each};
 
 const TLS: &str = "its TLS settings are not supported; pass custom certificates to `tls_roots` \
@@ -35,10 +35,10 @@ fn read(client: &Client) -> Result<Address, Reason> {
             let (host, port) = host_and_port(&format_host_and_port(host, *port))?;
             Server::Tcp { host, port }
         }
-        ConnectionAddr::TcpTls { .. } if !cfg!(feature = "tls") => {
-            return Err("TLS requires quorlock's `tls` feature".into());
+        ConnectionAddr::TcpTls { .. } if !cfg!(feature = "_tls") => {
+            return Err(NEEDS_TLS_FEATURE.into());
         }
-        ConnectionAddr::TcpTls { insecure: true, .. } if !cfg!(feature = "tls-insecure") => {
+        ConnectionAddr::TcpTls { insecure: true, .. } if !cfg!(feature = "_tls-insecure") => {
             return Err(NEEDS_INSECURE_FEATURE.into());
         }
         ConnectionAddr::TcpTls { host, port, insecure, tls_params: None } => {
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     fn a_tls_client_yields_a_tls_address() {
         let addr = ConnectionAddr::TcpTls {
             host: "A".to_owned(),
@@ -113,7 +113,7 @@ mod tests {
     fn an_insecure_client_requires_the_feature() {
         let (host, port) = ("b".to_owned(), 6379);
         let insecure = ConnectionAddr::TcpTls { host, port, insecure: true, tls_params: None };
-        if cfg!(feature = "tls-insecure") {
+        if cfg!(feature = "_tls-insecure") {
             let addresses = addresses_from_clients([Client::open(insecure).unwrap()]).unwrap();
             assert!(addresses[0].skips_verification());
             return;
@@ -121,7 +121,7 @@ mod tests {
         let message = refused(insecure.into_connection_info().unwrap());
         assert!(message.starts_with("unsupported redis-rs client for node 1: "), "{message}");
         assert!(
-            message.contains(if cfg!(feature = "tls") { "`tls-insecure`" } else { "`tls`" }),
+            message.contains(if cfg!(feature = "_tls") { "`tls-insecure`" } else { "`tls`" }),
             "{message}"
         );
     }

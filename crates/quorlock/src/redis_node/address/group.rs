@@ -197,7 +197,7 @@ fn merge_celery_urls(text: &str) -> Result<String, Reason> {
 fn read_group(text: &str, is_tls: bool, syntax: &Syntax) -> Result<Address, Reason> {
     let expected = |what: &str| Reason::from(format!("{what}; expected `{}`", syntax.form));
     check_single(&text.to_ascii_lowercase())?;
-    if is_tls && !cfg!(feature = "tls") {
+    if is_tls && !cfg!(feature = "_tls") {
         return Err(NEEDS_TLS_FEATURE.into());
     }
     let text = text.strip_prefix("//").ok_or_else(|| expected("the scheme must end with `://`"))?;

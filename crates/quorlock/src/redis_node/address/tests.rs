@@ -81,9 +81,9 @@ fn node_names_are_stable_across_versions() {
         ("unix:/run//redis.sock?db=2&user=u&pass=S3cret", "/run//redis.sock/2"),
         #[cfg(unix)]
         ("redis+unix:///run/my%20redis/a,b.sock", "/run/my redis/a,b.sock/0"),
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         ("rediss://user:S3cret@Node:7001/3", "node:7001/3"),
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         ("valkeys://node", "node:6379/0"),
     ] {
         assert_eq!(names(&[url]), Ok(vec![name.to_owned()]), "{url}");
@@ -224,11 +224,11 @@ const REFUSED: &[(&str, &str)] = &[
     ("redis://a#2", "a fragment"),
     ("redis://a?ssl=true", "`rediss://`"),
     ("redis://a?tls_server_name=b", "`tls_server_name` requires TLS"),
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     ("rediss://a?tls_server_name=b/c", "`tls_server_name`: the host contains an invalid character"),
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     ("rediss://a?tls_server_name=b&tls-server-name=c", "is given twice"),
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     ("rediss://a?sni=b", "the parameter `tls_server_name`"),
     ("redis://a?key_prefix=x", "`prefix`"),
     ("redis://a?read_only=1", "the parameter `read_only` is not supported"),
@@ -319,7 +319,7 @@ fn a_duplicate_server_is_detected_in_any_notation() {
         ("redis://10.0.0.1", "redis://10.1", "10.0.0.1:6379/0 (also written 10.1:6379/0)"),
         #[cfg(unix)]
         ("unix:///x/y", "unix:///x//y", "/x/y/0 (also written /x//y/0)"),
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         ("rediss://a", "redis://a", "a:6379/0"),
     ] {
         let node = message.to_owned();
@@ -346,7 +346,7 @@ fn there_are_1_to_64_nodes() {
 }
 
 #[test]
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 fn the_certificate_name_is_the_host_unless_tls_server_name_is_set() {
     for (url, expected) in [
         ("rediss://10.0.0.1", "10.0.0.1"),
@@ -363,14 +363,14 @@ fn the_certificate_name_is_the_host_unless_tls_server_name_is_set() {
 }
 
 #[test]
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 fn only_an_explicit_option_turns_off_certificate_verification() {
     for url in ["rediss://a", "rediss://a/2", "rediss+cluster://a,b", "rediss+sentinel://a/g/2"] {
         for option in
             ["?skip_verify=true", "?ssl_cert_reqs=none", "?ssl_cert_reqs=CERT_NONE", "#insecure"]
         {
             let insecure = format!("{url}{option}");
-            if cfg!(feature = "tls-insecure") {
+            if cfg!(feature = "_tls-insecure") {
                 assert!(read_url(&insecure).unwrap().skips_verification(), "{insecure}");
                 assert_eq!(names(&[&insecure]), names(&[url]));
             } else {
@@ -388,7 +388,7 @@ fn only_an_explicit_option_turns_off_certificate_verification() {
 }
 
 #[test]
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 fn a_sentinel_group_that_is_called_insecure_verifies_certificates() {
     for rest in ["", "/2", "?master_name=insecure"] {
         let address = read_url(&format!("rediss+sentinel://a{rest}#insecure")).unwrap();
@@ -404,7 +404,7 @@ fn debug_output_has_no_password() {
 }
 
 #[test]
-#[cfg(not(feature = "tls"))]
+#[cfg(not(feature = "_tls"))]
 fn a_tls_url_without_the_tls_feature_reports_the_missing_feature() {
     assert!(refused("REDISS://a").contains("`tls`"));
 }

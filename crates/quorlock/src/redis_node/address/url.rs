@@ -15,9 +15,11 @@ use crate::redis_node::address::{Address, BuilderMethod, Reason, Server};
 const INVALID_UTF8: &str = "the user name or password is not valid UTF-8 after percent-decoding; \
     encode a literal `%` as `%25`, or use `credentials`";
 
-pub(crate) const NEEDS_TLS_FEATURE: &str = "TLS requires quorlock's `tls` feature";
+pub(crate) const NEEDS_TLS_FEATURE: &str = "TLS requires quorlock's `tls` feature, or `tls-aws-lc-rs` \
+    if the program uses rustls with aws-lc-rs";
 pub(crate) const NEEDS_INSECURE_FEATURE: &str = "turning off certificate verification requires \
-    quorlock's `tls-insecure` feature; if you have the CA certificate, set `tls_roots` instead";
+    quorlock's `tls-insecure` or `tls-aws-lc-rs-insecure` feature; if you have the CA \
+    certificate, set `tls_roots` instead";
 /// The fragment with which a redis-rs URL turns off certificate verification.
 pub(crate) const INSECURE: &str = "insecure";
 pub(crate) const SENTINEL_FORM: &str =
@@ -143,7 +145,7 @@ pub(crate) fn read(text: &str) -> Result<Address, Reason> {
     check_single(&rest.to_ascii_lowercase())?;
     match scheme {
         Scheme::Unix => read_socket(rest),
-        Scheme::Tls if !cfg!(feature = "tls") => Err(NEEDS_TLS_FEATURE.into()),
+        Scheme::Tls if !cfg!(feature = "_tls") => Err(NEEDS_TLS_FEATURE.into()),
         scheme => {
             let rest = rest.strip_prefix("//");
             let rest = rest.ok_or("expected `//` after the scheme, as in `redis://HOST[:PORT]`")?;
@@ -444,7 +446,7 @@ impl Parameters {
                 "an option for certificate verification requires TLS; use `rediss://`".into()
             );
         }
-        if skips && !cfg!(feature = "tls-insecure") {
+        if skips && !cfg!(feature = "_tls-insecure") {
             return Err(NEEDS_INSECURE_FEATURE.into());
         }
         set(&mut self.skips_verification, skips, "option for certificate verification")

@@ -36,9 +36,9 @@ fn the_spellings_of_other_clients_mean_the_same_group() {
         "redis+sentinel://a,b:26380/main/2?quarantine=on",
         "redis+sentinel://a/2?master_name=main&addr=b:26380&addr=a",
         "redis+sentinel://u:p,q@a,b:26380?mastername=main&db=2&timeout=5",
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         "rediss+sentinel://a,b:26380/main/2",
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         "valkeys-sentinel://a,b:26380/main/2",
     ] {
         assert_eq!(names(url), ["sentinel/main/2"], "{url}");
@@ -55,7 +55,7 @@ fn a_cluster_is_named_after_its_seeds_only_if_there_are_other_nodes() {
         "redis-cluster://u:p@b:7001,a/0",
         "valkey+cluster://a:6379/?node=b:7001",
         "redis+cluster://a?addr=b:7001&db=0",
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         "rediss+cluster://a,b:7001",
     ] {
         assert_eq!(names(url), ["cluster"], "{url}");
@@ -84,7 +84,7 @@ fn sentinels_have_their_own_login_only_if_the_url_gives_one() {
 }
 
 #[test]
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 fn certificates_must_match_the_announced_host_or_tls_server_name() {
     for (url, expected) in
         [("rediss+sentinel://a/g", "b"), ("rediss+sentinel://a/g?tls_server_name=c", "c")]

@@ -29,7 +29,7 @@ fn a_tls_parameter_must_agree_with_the_scheme() {
         ("ssl", "true", true, false),
         ("tls", "False", false, true),
         ("ssl_cert_reqs", "required", true, false),
-        ("ssl_cert_reqs", "none", cfg!(feature = "tls-insecure"), false),
+        ("ssl_cert_reqs", "none", cfg!(feature = "_tls-insecure"), false),
         ("insecure", "true", false, false),
     ] {
         assert_eq!(one(name, value, true).is_ok(), with_tls, "{name}={value} with TLS");

@@ -8,9 +8,9 @@
 //! A stream fails if the server sends far more data than the client's requests justify. The parser
 //! buffers each reply until it is complete, so an endless reply would otherwise exhaust memory.
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 pub(crate) mod tls;
-#[cfg(feature = "tls-insecure")]
+#[cfg(feature = "_tls-insecure")]
 mod unverified;
 
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ use crate::runtime::lock;
 pub(crate) const DOWN_BEHIND_PROXY: &str =
     "the server may be down behind a proxy or a published container port";
 const NO_DNS_REPLY: &str = "the DNS lookup of the host name has not finished";
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 const NO_TLS_REPLY: &str =
     "no reply to the TLS handshake; if the server does not support TLS, use a `redis://` URL";
 
@@ -115,7 +115,7 @@ impl Abort {
     pub(crate) fn timeout_failure(&self) -> Failure {
         let detail = match *lock(&self.step) {
             Step::Lookup => Cause::SlowLookup.described_as(NO_DNS_REPLY),
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "_tls")]
             Step::Tls => Cause::WrongScheme.described_as(NO_TLS_REPLY),
             Step::Other => return NodeErrorKind::NoAnswer.into(),
         };
@@ -136,7 +136,7 @@ impl Abort {
 enum Step {
     Lookup,
     /// A plaintext server never responds to a TLS handshake, because it waits for the end of a line.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     Tls,
     #[default]
     Other,
@@ -146,7 +146,7 @@ enum Step {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sockets {
     pub(crate) names: DnsCache,
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     pub(crate) certificates: tls::Certificates,
 }
 
@@ -156,7 +156,7 @@ impl Connector for Sockets {
         server: Server,
         abort: Abort,
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         let certificates = self.certificates.clone();
         let names = self.names.clone();
         Box::pin(async move {
@@ -164,7 +164,7 @@ impl Connector for Sockets {
                 Server::Tcp { host, port } => {
                     Box::new(TcpWire::open(&names, &host, port, abort).await?)
                 }
-                #[cfg(feature = "tls")]
+                #[cfg(feature = "_tls")]
                 Server::Tls { host, port, name, skips_verification } => {
                     let tcp = TcpWire::open(&names, &host, port, abort.clone()).await?;
                     let handshake = tls::wrap(name, tcp, certificates, skips_verification);

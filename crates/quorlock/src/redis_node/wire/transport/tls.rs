@@ -10,14 +10,18 @@ use futures::FutureExt;
 use tokio::task::spawn_blocking;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::crypto::CryptoProvider;
+#[cfg(feature = "tls-aws-lc-rs")]
+use tokio_rustls::rustls::crypto::aws_lc_rs as built_in;
+#[cfg(not(feature = "tls-aws-lc-rs"))]
+use tokio_rustls::rustls::crypto::ring as built_in;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, Error as TlsError, RootCertStore};
 
 use crate::error::Cause;
 use crate::redis_node::wire::transport::DOWN_BEHIND_PROXY;
-#[cfg(feature = "tls-insecure")]
+#[cfg(feature = "_tls-insecure")]
 use crate::redis_node::wire::transport::unverified::AcceptAny;
 use crate::redis_node::wire::transport::{LastGood, TcpWire};
 
@@ -112,7 +116,7 @@ fn config(certificates: &Certificates, skips_verification: bool) -> io::Result<A
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?;
     let config = match skips_verification {
-        #[cfg(feature = "tls-insecure")]
+        #[cfg(feature = "_tls-insecure")]
         true => {
             config.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAny(provider())))
         }
@@ -132,14 +136,14 @@ fn config(certificates: &Certificates, skips_verification: bool) -> io::Result<A
     Ok(Arc::new(config))
 }
 
-/// Returns the process's default crypto provider if one is installed. Otherwise, returns ring,
-/// which needs only a C compiler to build.
+/// Returns the process's default crypto provider if one is installed. Otherwise, returns the one
+/// that the crate's features select, without installing it.
 #[allow(
     deprecated,
     reason = "ring lacks post-quantum algorithms, but a program can install another provider"
 )]
 fn provider() -> Arc<CryptoProvider> {
-    CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring::default_provider()))
+    CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(built_in::default_provider()))
 }
 
 fn roots(files: &Preloaded, file: Option<&Path>) -> io::Result<RootCertStore> {
@@ -181,7 +185,7 @@ mod tests {
     #[test]
     fn the_installed_crypto_provider_is_used() {
         let mut chosen = CryptoProvider::clone(&provider());
-        assert!(chosen.kx_groups.len() > 1, "ring should provide several groups");
+        assert!(chosen.kx_groups.len() > 1, "the provider should have several groups");
         chosen.kx_groups.truncate(1);
         chosen.install_default().expect("no other test should install a provider");
         assert_eq!(provider().kx_groups.len(), 1);
