@@ -187,7 +187,8 @@
 //! No feature is enabled by default.
 //!
 //! - `blocking` adds the `blocking` module, a synchronous API for code that is not async.
-//! - `metrics` adds `MetricsObserver`, which records events with the `metrics` crate.
+//! - `metrics-0-25` adds `MetricsObserver`, which records events with version 0.25 of the `metrics`
+//!   crate. `metrics` does the same for version 0.24. The version must match your exporter's.
 //! - `redis-1` adds `Redlock::builder_from_clients`, which takes the nodes from redis-rs 1 clients.
 //! - `schedule` adds `LockRequest::schedule`, which runs a job on a cron schedule on one of a
 //!   service's replicas.
@@ -264,7 +265,7 @@ pub use crate::lock::guard::kinds::{Fenced, ReadGuard};
 pub use crate::lock::guard::{Guard, Lost};
 pub use crate::lock::lease::Lease;
 pub use crate::lock::release::{NodeRelease, ReleaseReport};
-#[cfg(feature = "metrics")]
+#[cfg(any(feature = "metrics", feature = "metrics-0-25"))]
 pub use crate::observe::metrics::MetricsObserver;
 #[cfg(feature = "tracing")]
 pub use crate::observe::tracing::TracingObserver;

@@ -1,12 +1,10 @@
 //! An observer that records events as counters, gauges and histograms through the `metrics` crate.
 
+mod recorders;
+
 use std::fmt::Debug;
-use std::sync::Arc;
 
-use ::metrics::{
-    Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
-};
-
+use self::recorders::{Kind, add_to_gauge, count, describe, sample, set_gauge};
 use crate::error::{LostReason, NodeError};
 use crate::observe::{Event, Observer};
 
@@ -69,6 +67,14 @@ const COUNTERS: &[(&str, &str)] = &[
 
 /// An [`Observer`] that records events through the installed recorder of the `metrics` crate.
 ///
+/// Each version of that crate has its own recorder, so **an exporter receives nothing unless the
+/// matching feature is enabled**. You can enable both.
+///
+/// | Feature | `metrics` | `metrics-exporter-prometheus` |
+/// |---|---|---|
+/// | `metrics-0-25` | 0.25 | 0.19 |
+/// | `metrics` | 0.24 | 0.18 |
+///
 /// Metric names are stable. They are listed in `docs/reference.md` in the
 /// repository. The only labels are `node` and `reason`. Resource names are never used as labels, so
 /// the number of time series is bounded. All handles in a process share the same metrics.
@@ -103,19 +109,19 @@ impl MetricsObserver {
     #[must_use = "an observer counts no events until it is passed to a builder"]
     pub fn new() -> Self {
         for &(name, help) in COUNTERS {
-            describe_counter!(name, Unit::Count, help);
+            describe(name, Kind::Counter, help);
         }
-        describe_gauge!(GUARDS, Unit::Count, "Number of lock guards that currently exist.");
-        describe_gauge!(NODE_UP, Unit::Count, "1 if the node is connected, otherwise 0.");
-        describe_gauge!(NODE_VOTES, Unit::Count, "1 if the node grants new locks, otherwise 0.");
+        describe(GUARDS, Kind::Gauge, "Number of lock guards that currently exist.");
+        describe(NODE_UP, Kind::Gauge, "1 if the node is connected, otherwise 0.");
+        describe(NODE_VOTES, Kind::Gauge, "1 if the node grants new locks, otherwise 0.");
         let help = "1 if the node may evict lock keys, otherwise 0.";
-        describe_gauge!(NODE_EVICTS, Unit::Count, help);
+        describe(NODE_EVICTS, Kind::Gauge, help);
         let help = "Time from sending the request until a quorum granted the lock.";
-        describe_histogram!(ACQUIRE_SECONDS, Unit::Seconds, help);
+        describe(ACQUIRE_SECONDS, Kind::Durations, help);
         let help = "Additional nodes that could have failed without preventing acquisition.";
-        describe_histogram!(ACQUIRE_MARGIN, Unit::Count, help);
+        describe(ACQUIRE_MARGIN, Kind::Histogram, help);
         let help = "Validity that remained when a lock was released.";
-        describe_histogram!(RELEASE_LEFT_SECONDS, Unit::Seconds, help);
+        describe(RELEASE_LEFT_SECONDS, Kind::Durations, help);
 
         for name in [
             ACQUIRED,
@@ -129,18 +135,18 @@ impl MetricsObserver {
             HANDED_OVER,
             TAKEN_UP,
         ] {
-            counter!(name).increment(0);
+            count(name, &[], 0);
         }
         for reason in ["no_quorum", "too_late"] {
-            counter!(ACQUIRE_FAILURES, "reason" => reason).increment(0);
+            count(ACQUIRE_FAILURES, &[("reason", reason)], 0);
         }
         for reason in [LostReason::Expired, LostReason::MajorityGone, LostReason::MaxHold] {
-            counter!(LOST, "reason" => label(reason)).increment(0);
+            count(LOST, &[("reason", &label(reason))], 0);
         }
         for is_held in [false, true] {
-            counter!(JOBS_SKIPPED, "reason" => skip_reason(is_held)).increment(0);
+            count(JOBS_SKIPPED, &[("reason", skip_reason(is_held))], 0);
         }
-        gauge!(GUARDS).increment(0.0);
+        add_to_gauge(GUARDS, 0.0);
         Self(())
     }
 }
@@ -155,47 +161,47 @@ impl Observer for MetricsObserver {
     fn observe(&self, event: &Event) {
         match event {
             Event::Acquired { took, margin, .. } => {
-                counter!(ACQUIRED).increment(1);
-                gauge!(GUARDS).increment(1.0);
-                histogram!(ACQUIRE_SECONDS).record(*took);
-                histogram!(ACQUIRE_MARGIN).record(u32::try_from(*margin).unwrap_or(u32::MAX));
+                count(ACQUIRED, &[], 1);
+                add_to_gauge(GUARDS, 1.0);
+                sample(ACQUIRE_SECONDS, took.as_secs_f64());
+                sample(ACQUIRE_MARGIN, *margin as f64);
             }
-            Event::Denied { .. } => counter!(DENIED).increment(1),
+            Event::Denied { .. } => count(DENIED, &[], 1),
             Event::AcquireFailed { failures, .. } => {
                 // The list is empty only if a quorum granted the lock too late.
                 let reason = if failures.is_empty() { "too_late" } else { "no_quorum" };
-                counter!(ACQUIRE_FAILURES, "reason" => reason).increment(1);
+                count(ACQUIRE_FAILURES, &[("reason", reason)], 1);
                 count_failures(failures);
             }
-            Event::Extended { .. } => counter!(EXTENDED).increment(1),
+            Event::Extended { .. } => count(EXTENDED, &[], 1),
             Event::ExtendFailed { failures, .. } => {
-                counter!(EXTEND_FAILURES).increment(1);
+                count(EXTEND_FAILURES, &[], 1);
                 count_failures(failures);
             }
             Event::Repaired { node, .. } => count_for_node(REPAIRS, node),
             Event::ClockAnomaly { node, .. } => count_for_node(CLOCK_ANOMALIES, node),
-            Event::Lost { reason, .. } => counter!(LOST, "reason" => label(*reason)).increment(1),
+            Event::Lost { reason, .. } => count(LOST, &[("reason", &label(*reason))], 1),
             Event::Released { valid_for, .. } => {
-                counter!(RELEASED).increment(1);
-                gauge!(GUARDS).decrement(1.0);
-                histogram!(RELEASE_LEFT_SECONDS).record(*valid_for);
+                count(RELEASED, &[], 1);
+                add_to_gauge(GUARDS, -1.0);
+                sample(RELEASE_LEFT_SECONDS, valid_for.as_secs_f64());
             }
-            Event::JobSucceeded { .. } => counter!(JOBS_SUCCEEDED).increment(1),
-            Event::JobFailed { .. } => counter!(JOBS_FAILED).increment(1),
+            Event::JobSucceeded { .. } => count(JOBS_SUCCEEDED, &[], 1),
+            Event::JobFailed { .. } => count(JOBS_FAILED, &[], 1),
             Event::JobSkipped { is_held, .. } => {
-                counter!(JOBS_SKIPPED, "reason" => skip_reason(*is_held)).increment(1);
+                count(JOBS_SKIPPED, &[("reason", skip_reason(*is_held))], 1);
             }
             Event::SuccessPending { failures, .. } => {
-                counter!(SUCCESSES_PENDING).increment(1);
+                count(SUCCESSES_PENDING, &[], 1);
                 count_failures(failures);
             }
             Event::HandedOver { .. } => {
-                counter!(HANDED_OVER).increment(1);
-                gauge!(GUARDS).decrement(1.0);
+                count(HANDED_OVER, &[], 1);
+                add_to_gauge(GUARDS, -1.0);
             }
             Event::TakenUp { .. } => {
-                counter!(TAKEN_UP).increment(1);
-                gauge!(GUARDS).increment(1.0);
+                count(TAKEN_UP, &[], 1);
+                add_to_gauge(GUARDS, 1.0);
             }
             // The `quorlock_guards` gauge already includes this lock.
             Event::HeldAfterClose { .. } => {}
@@ -219,9 +225,9 @@ fn skip_reason(is_held: bool) -> &'static str {
     if is_held { "held" } else { "already_done" }
 }
 
-fn node_connected(node: &Arc<str>, pending_releases: usize) {
-    gauge!(NODE_UP, "node" => Arc::clone(node)).set(1.0);
-    gauge!(NODE_EVICTS, "node" => Arc::clone(node)).set(0.0);
+fn node_connected(node: &str, pending_releases: usize) {
+    set_gauge(NODE_UP, &[("node", node)], 1.0);
+    set_gauge(NODE_EVICTS, &[("node", node)], 0.0);
     // An alert on a counter's increase needs an initial value to compare against.
     for name in [
         NODE_DOWNS,
@@ -231,51 +237,50 @@ fn node_connected(node: &Arc<str>, pending_releases: usize) {
         OLD_CONNECTIONS_LEFT,
         FORGOTTEN_RELEASES,
     ] {
-        counter!(name, "node" => Arc::clone(node)).increment(0);
+        count(name, &[("node", node)], 0);
     }
     let pending_releases = u64::try_from(pending_releases).unwrap_or(u64::MAX);
-    counter!(OWED_RELEASES, "node" => Arc::clone(node)).increment(pending_releases);
+    count(OWED_RELEASES, &[("node", node)], pending_releases);
 }
 
 fn node_down(error: &NodeError) {
-    gauge!(NODE_VOTES, "node" => error.node().to_owned()).set(0.0);
-    gauge!(NODE_UP, "node" => error.node().to_owned()).set(0.0);
-    counter!(NODE_DOWNS, "node" => error.node().to_owned()).increment(1);
+    set_gauge(NODE_VOTES, &[("node", error.node())], 0.0);
+    set_gauge(NODE_UP, &[("node", error.node())], 0.0);
+    count(NODE_DOWNS, &[("node", error.node())], 1);
 }
 
-fn node_quarantined(node: &Arc<str>) {
-    gauge!(NODE_VOTES, "node" => Arc::clone(node)).set(0.0);
+fn node_quarantined(node: &str) {
+    set_gauge(NODE_VOTES, &[("node", node)], 0.0);
     count_for_node(NODE_QUARANTINES, node);
 }
 
-fn node_votes(node: &Arc<str>) {
-    gauge!(NODE_VOTES, "node" => Arc::clone(node)).set(1.0);
-    counter!(NODE_QUARANTINES, "node" => Arc::clone(node)).increment(0);
+fn node_votes(node: &str) {
+    set_gauge(NODE_VOTES, &[("node", node)], 1.0);
+    count(NODE_QUARANTINES, &[("node", node)], 0);
 }
 
 fn node_refused(error: &NodeError) {
-    gauge!(NODE_VOTES, "node" => error.node().to_owned()).set(0.0);
+    set_gauge(NODE_VOTES, &[("node", error.node())], 0.0);
     count_failures(std::slice::from_ref(error));
 }
 
-fn node_keeps_locks(node: &Arc<str>) {
-    gauge!(NODE_EVICTS, "node" => Arc::clone(node)).set(0.0);
+fn node_keeps_locks(node: &str) {
+    set_gauge(NODE_EVICTS, &[("node", node)], 0.0);
 }
 
-fn node_may_evict(node: &Arc<str>) {
-    gauge!(NODE_EVICTS, "node" => Arc::clone(node)).set(1.0);
+fn node_may_evict(node: &str) {
+    set_gauge(NODE_EVICTS, &[("node", node)], 1.0);
     count_for_node(NODE_MAY_EVICT, node);
 }
 
-fn count_for_node(name: &'static str, node: &Arc<str>) {
-    counter!(name, "node" => Arc::clone(node)).increment(1);
+fn count_for_node(name: &'static str, node: &str) {
+    count(name, &[("node", node)], 1);
 }
 
 fn count_failures(failures: &[NodeError]) {
     for failure in failures {
-        let node = failure.node().to_owned();
         let reason = label(failure.kind());
-        counter!(NODE_FAILURES, "node" => node, "reason" => reason).increment(1);
+        count(NODE_FAILURES, &[("node", failure.node()), ("reason", &reason)], 1);
     }
 }
 
@@ -292,5 +297,6 @@ fn label(reason: impl Debug) -> String {
     label
 }
 
+#[cfg(feature = "metrics")]
 #[cfg(test)]
 mod tests;
