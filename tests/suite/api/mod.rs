@@ -1,6 +1,7 @@
 //! The parts of the public API that are built on top of the lock.
 
 mod blocking;
+mod blocking_exit;
 mod errors;
 mod formatting;
 mod history;

@@ -2,9 +2,9 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::sync::Arc;
 use std::time::Duration;
 
+use crate::blocking::background::Background;
 use crate::error::Error;
 use crate::handle::Redlock;
 use crate::handle::builder::Builder;
@@ -27,7 +27,8 @@ use crate::runtime::own_thread::RuntimeThread;
 #[derive(Clone)]
 pub struct Blocking<T> {
     pub(super) plain: T,
-    pub(super) thread: Arc<RuntimeThread>,
+    // This must be dropped after `plain`, whose release it waits for.
+    pub(super) thread: Background,
 }
 
 /// A distributed lock client with a blocking API. Created by [`Builder::build_blocking`].
@@ -37,7 +38,8 @@ pub struct Blocking<T> {
 /// stalls the other tasks on that thread.
 ///
 /// A single background thread serves all connections and renews all locks. It exits once the last
-/// handle and guard have been dropped and every release has been sent.
+/// handle and guard have been dropped and every release has been sent. Outside a tokio runtime,
+/// dropping the last of them waits up to half a second for every connected node to reply.
 ///
 /// The handle dereferences to an [async handle](Redlock) that uses the same connections. This
 /// provides `id`, `nodes` and `has_quorum`, and lets a program mix blocking and async code.
@@ -47,6 +49,9 @@ pub type BlockingRedlock = Blocking<Redlock>;
 
 /// A guard for a held lock. The lock is renewed in the background, and released when the guard is
 /// dropped.
+///
+/// Dropping the guard waits up to half a second for a quorum to reply, so the release is not lost if
+/// the program exits next. It does not wait inside a tokio runtime, where you should call `release`.
 ///
 /// Your thread cannot be interrupted if the lock is lost, so long-running work should check
 /// [`is_valid`](Guard::is_valid) between steps. This type dereferences to the [async guard](Guard),
@@ -109,23 +114,27 @@ pub(super) fn wait<T>(
 impl<T> Blocking<T> {
     /// Wraps `plain` so that it shares this value's background thread.
     fn with<U>(&self, plain: U) -> Blocking<U> {
-        Blocking { plain, thread: Arc::clone(&self.thread) }
+        Blocking { plain, thread: self.thread.clone() }
     }
 
     /// Passes the inner value to an async function, blocks until it completes, and wraps the
-    /// result.
+    /// guard that it returns.
     pub(super) fn then<U, F: Future<Output = Result<U, Error>>>(
         self,
         call: impl FnOnce(T) -> F,
     ) -> Result<Blocking<U>, Error> {
         let Self { plain, thread } = self;
-        Ok(Blocking { plain: wait(&thread, call(plain))?, thread })
+        Ok(Blocking { plain: wait(&thread, call(plain))?, thread: thread.for_guard() })
     }
 }
 
 impl<T> Blocking<Option<T>> {
     pub(super) fn transpose(self) -> Option<Blocking<T>> {
-        Some(Blocking { plain: self.plain?, thread: self.thread })
+        let Some(plain) = self.plain else {
+            drop(self.thread.without_guard());
+            return None;
+        };
+        Some(Blocking { plain, thread: self.thread })
     }
 }
 
@@ -161,6 +170,7 @@ impl Builder {
     /// ```
     pub fn build_blocking(self) -> Result<BlockingRedlock, Error> {
         let (plain, thread) = self.build_on_new_thread()?;
+        let thread = Background::new(thread, plain.clone());
         Ok(Blocking { plain, thread })
     }
 }
@@ -259,7 +269,7 @@ impl BlockingRedlock {
     /// Returns the same errors as [`Redlock::resume_lease`].
     #[doc(alias = "take_up")]
     pub fn resume_lease(&self, lease: &Lease) -> Result<BlockingGuard, Error> {
-        Ok(self.with(wait(&self.thread, self.plain.resume_lease(lease))?))
+        self.with(lease).then(|lease| self.plain.resume_lease(lease))
     }
 
     /// Releases a lock that another process has transferred with `into_lease`. See
@@ -325,9 +335,9 @@ impl BlockingRedlock {
     /// Closes the handle and its clones, and waits up to `limit` for the nodes to confirm all
     /// releases. See [`Redlock::close`].
     ///
-    /// Call this at the end of `main`. The background thread stops when the process exits, so
-    /// otherwise the releases of recently dropped guards may never be sent. If a guard still
-    /// exists, this method waits up to one second for another thread to drop it.
+    /// Call this to stop waiting calls, or to give unreachable nodes time to reconnect before the
+    /// program exits. If a guard still exists, this method waits up to one second for another thread
+    /// to drop it.
     ///
     /// # Errors
     ///
@@ -375,7 +385,7 @@ impl Fenced<BlockingRedlock> {
 mod tests {
     use std::net::TcpListener;
     use std::sync::atomic::{AtomicBool, Ordering};
-    use std::sync::{Mutex, mpsc};
+    use std::sync::{Arc, Mutex, mpsc};
     use std::thread;
     use std::thread::sleep;
     use std::time::Duration;

@@ -160,5 +160,5 @@ fn run<T, E>(
         Err(skip) => return Ok(skip.into()),
     };
     let (output, guard) = work(Blocking { plain: guard, thread })?;
-    wait(&guard.thread, running.end(guard.plain, output))
+    wait(&guard.thread.without_guard(), running.end(guard.plain, output))
 }

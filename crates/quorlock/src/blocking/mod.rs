@@ -11,6 +11,7 @@
 //! # Ok(()) }
 //! ```
 
+mod background;
 pub(crate) mod handle;
 mod job;
 mod request;

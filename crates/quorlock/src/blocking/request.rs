@@ -318,7 +318,7 @@ impl BlockingGuard {
     /// Returns [`Error::Lost`] if the lock was no longer valid. Another client may have held the
     /// lock during the last part of your work.
     pub fn release(self) -> Result<ReleaseReport, Error> {
-        wait(&self.thread, self.plain.release())
+        wait(&self.thread.without_guard(), self.plain.release())
     }
 
     /// Releases the lock immediately, even if it was requested with `hold_at_least`. See
@@ -328,7 +328,7 @@ impl BlockingGuard {
     ///
     /// Returns the same errors as [`release`](Self::release).
     pub fn release_now(self) -> Result<ReleaseReport, Error> {
-        wait(&self.thread, self.plain.release_now())
+        wait(&self.thread.without_guard(), self.plain.release_now())
     }
 }
 
@@ -364,7 +364,7 @@ impl BlockingReadGuard {
     /// Returns [`Error::Lost`] if the lock was no longer valid. Another client may have written to
     /// the resource during the last part of your work.
     pub fn release(self) -> Result<ReleaseReport, Error> {
-        wait(&self.thread, self.plain.release())
+        wait(&self.thread.without_guard(), self.plain.release())
     }
 }
 

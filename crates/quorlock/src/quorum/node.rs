@@ -169,6 +169,13 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// Returns the number of releases that the node has not confirmed. Their keys may still exist.
     fn pending_releases(&self) -> usize;
 
+    /// Waits until the node has replied to the releases that were requested before this call, even
+    /// with an error. Returns `false` if the node is down instead.
+    #[cfg(feature = "blocking")]
+    fn releases_answered(&self) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(true))
+    }
+
     /// Waits until no releases are pending.
     fn drained(&self) -> BoxFuture<'static, ()>;
 }

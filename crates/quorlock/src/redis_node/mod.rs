@@ -340,6 +340,11 @@ impl Node for RedisNode {
         self.core.pending_releases()
     }
 
+    #[cfg(feature = "blocking")]
+    fn releases_answered(&self) -> BoxFuture<'static, bool> {
+        Box::pin(Arc::clone(&self.core).releases_answered())
+    }
+
     fn drained(&self) -> BoxFuture<'static, ()> {
         // Restart the connection task in case its runtime has shut down.
         if self.pending_releases() > 0 {

@@ -171,7 +171,7 @@ impl NodeCore {
     /// The first pass updates the node's state for all replies, so the mutex is locked only once.
     /// The second pass runs without the mutex and wakes the callers.
     pub(crate) fn receive(&self, origin: &Origin, arrived: &mut Vec<(InFlight, Outcome)>) {
-        let mut has_outbox_shrunk = false;
+        let mut has_release_reply = false;
         let mut dropped = 0;
         let mut state = lock(&self.state);
         if let Some(session) = state.link.session(origin) {
@@ -189,7 +189,7 @@ impl NodeCore {
                 (Outcome::Reply(reply), Some(number)) => {
                     let next =
                         self.on_release_reply(&mut state, origin, number, sent.to.request(), reply);
-                    has_outbox_shrunk |= next != ReleaseState::Pending;
+                    has_release_reply = true;
                     dropped += usize::from(next == ReleaseState::Dropped);
                 }
                 (Outcome::FormRefused, _) => state.note_refused_form(origin, sent.form),
@@ -197,10 +197,13 @@ impl NodeCore {
             }
         }
         drop(state);
-        if has_outbox_shrunk {
-            self.confirmed.notify_waiters();
+        if has_release_reply {
+            self.release_answered.notify_waiters();
         }
         self.report_dropped(dropped);
+        if self.events.has_observer() {
+            self.observe_replies(arrived);
+        }
         for (sent, outcome) in arrived.drain(..) {
             self.respond(origin, sent, outcome);
         }
@@ -294,13 +297,36 @@ impl NodeCore {
     /// (assuming that the node is not frozen).
     pub(crate) async fn drained(&self) {
         loop {
-            let confirmed = self.confirmed.notified();
+            let answered = self.release_answered.notified();
             let now = self.clock.now();
             let Some(expiry) = lock(&self.state).outbox.newest_expiry(now) else { return };
             tokio::select! {
                 biased;
-                () = confirmed => {}
+                () = answered => {}
                 () = self.clock.sleep_until(expiry) => {}
+            }
+        }
+    }
+
+    /// See [`Node::releases_answered`](crate::quorum::node::Node::releases_answered).
+    #[cfg(feature = "blocking")]
+    pub(crate) fn releases_answered(self: Arc<Self>) -> impl Future<Output = bool> {
+        let end = lock(&self.state).outbox.next_number();
+        async move {
+            loop {
+                let answered = self.release_answered.notified();
+                let link_changed = self.link_changed.notified();
+                if lock(&self.state).outbox.is_answered_before(end) {
+                    return true;
+                }
+                if !self.connected().await {
+                    return false;
+                }
+                tokio::select! {
+                    biased;
+                    () = answered => {}
+                    () = link_changed => {}
+                }
             }
         }
     }

@@ -59,8 +59,8 @@ pub(crate) struct NodeCore {
     abandoned: Notify,
     /// Notified when reconnecting becomes urgent, or more urgent.
     urged: Notify,
-    /// Notified when a pending release is confirmed or dropped.
-    confirmed: Notify,
+    /// Notified when the node has replied to a pending release.
+    release_answered: Notify,
     /// Notified when a resend is scheduled ahead of all other resends.
     earlier_resend: Notify,
     /// A callback that renews all held locks immediately.
@@ -87,7 +87,7 @@ impl NodeCore {
             busy: Notify::new(),
             abandoned: Notify::new(),
             urged: Notify::new(),
-            confirmed: Notify::new(),
+            release_answered: Notify::new(),
             earlier_resend: Notify::new(),
             on_data_loss: OnceLock::new(),
         }

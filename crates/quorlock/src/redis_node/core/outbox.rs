@@ -53,6 +53,8 @@ struct PendingRelease {
     since: Instant,
     /// Whether the node has already rejected this release.
     was_rejected: bool,
+    /// Whether the node has confirmed this release, which is only kept to be repeated.
+    was_confirmed: bool,
 }
 
 impl PendingRelease {
@@ -94,8 +96,26 @@ impl Outbox {
         let number = self.next_number;
         self.next_number += 1;
         let since = release.request().asked;
-        self.pending.push_back(PendingRelease { number, release, since, was_rejected: false });
+        self.pending.push_back(PendingRelease {
+            number,
+            release,
+            since,
+            was_rejected: false,
+            was_confirmed: false,
+        });
         number
+    }
+
+    #[cfg(feature = "blocking")]
+    pub(crate) fn next_number(&self) -> u64 {
+        self.next_number
+    }
+
+    /// Returns whether the node has replied at least once to every release with a lower number.
+    #[cfg(feature = "blocking")]
+    pub(crate) fn is_answered_before(&self, number: u64) -> bool {
+        let mut earlier = self.pending.iter().rev().filter(|pending| pending.number < number);
+        earlier.all(|pending| pending.was_rejected || pending.was_confirmed)
     }
 
     fn position(&self, number: u64) -> Option<usize> {
@@ -129,6 +149,7 @@ impl Outbox {
             self.remove(number);
             return ReleaseState::Dropped;
         }
+        pending.was_confirmed = true;
         pending.since = saturating_add(now, pending.release.request().ttl);
         ReleaseState::Pending
     }
