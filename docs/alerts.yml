@@ -25,6 +25,9 @@ groups:
       - alert: QuorlockNodeDoesNotVote
         expr: min by (node) (quorlock_node_votes) == 0
         for: 5m   # longer than `max_ttl`
+      - alert: QuorlockNodeFailsRequests
+        expr: max by (node) (quorlock_node_failing == 1 and quorlock_node_votes == 1)
+        for: 5m
       - alert: QuorlockJobFailed
         expr: sum(increase(quorlock_jobs_failed_total[1h])) > 0
       - alert: QuorlockNodeMayEvict

@@ -33,6 +33,18 @@ tests:
       - {eval_time: 15m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: []}
       - {eval_time: 25m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: [{}]}
 
+  - name: a node that fails requests is reported, unless another alert covers it
+    interval: 1m
+    input_series:
+      - {series: 'quorlock_node_votes{instance="app",node="full"}', values: 1x40}
+      - {series: 'quorlock_node_failing{instance="app",node="full"}', values: 0x9 1x10 0x20}
+      - {series: 'quorlock_node_votes{instance="app",node="down"}', values: 0x40}
+      - {series: 'quorlock_node_failing{instance="app",node="down"}', values: 1x40}
+    alert_rule_test:
+      - {eval_time: 12m, alertname: QuorlockNodeFailsRequests, exp_alerts: []}
+      - {eval_time: 18m, alertname: QuorlockNodeFailsRequests, exp_alerts: [{exp_labels: {node: full}}]}
+      - {eval_time: 25m, alertname: QuorlockNodeFailsRequests, exp_alerts: []}
+
   - name: a stale file is reported, and keeps no other alert firing
     interval: 1m
     input_series:

@@ -8,6 +8,7 @@ mod history;
 mod holders;
 mod in_memory;
 mod lease_transfer;
+mod node_log;
 mod observers;
 mod run;
 mod run_job;

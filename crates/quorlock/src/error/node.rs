@@ -12,6 +12,8 @@ const PASSWORD_REQUIRED_HINT: &str =
 const WRONG_PASSWORD_HINT: &str =
     "check the username and password in the node's URL or in the client's settings";
 const ACL_HINT: &str = "run `ACL LOG` on this node to see which command or key was rejected, and allow it for quorlock's own user";
+/// How many letters identify a reason whose cause is unknown. The rest may name a key or a script.
+const COMPARED_LETTERS: usize = 32;
 
 /// The reason why a request to a node failed. [`NodeError`] adds the name of the node.
 #[derive(Clone, Debug)]
@@ -41,6 +43,12 @@ pub struct NodeError {
 impl NodeError {
     pub(crate) fn new(node: &Arc<str>, failure: Failure) -> Self {
         Self { node: Arc::clone(node), failure }
+    }
+
+    /// Returns the name of the node. Each handle has one allocation for it.
+    #[cfg(feature = "tracing")]
+    pub(crate) fn shared_name(&self) -> &Arc<str> {
+        &self.node
     }
 
     /// Returns the failure without the node's name.
@@ -316,6 +324,23 @@ impl Failure {
     /// Returns the cause of the failure, if it is a known one.
     pub fn cause(&self) -> Option<Cause> {
         Cause::of_error(self.source.as_deref()?)
+    }
+
+    /// Returns whether two failures show the same problem, ignoring the numbers and names that vary
+    /// between requests.
+    pub(crate) fn is_same_problem(&self, other: &Self) -> bool {
+        let letters = |failure: &Self| -> String {
+            failure
+                .reason()
+                .chars()
+                .filter(|it| it.is_alphabetic())
+                .take(COMPARED_LETTERS)
+                .collect()
+        };
+        match (self.cause(), other.cause()) {
+            (None, None) => self.kind == other.kind && letters(self) == letters(other),
+            (cause, other_cause) => cause == other_cause,
+        }
     }
 
     /// Returns whether the failure has this cause.

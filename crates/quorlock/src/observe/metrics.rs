@@ -29,6 +29,7 @@ const REPAIRS: &str = "quorlock_repairs_total";
 const CLOCK_ANOMALIES: &str = "quorlock_clock_anomalies_total";
 const NODE_UP: &str = "quorlock_node_up";
 const NODE_VOTES: &str = "quorlock_node_votes";
+const NODE_FAILING: &str = "quorlock_node_failing";
 const NODE_QUARANTINES: &str = "quorlock_node_quarantines_total";
 const NODE_EVICTS: &str = "quorlock_node_evicts";
 const NODE_MAY_EVICT: &str = "quorlock_node_may_evict_total";
@@ -59,7 +60,7 @@ const COUNTERS: &[(&str, &str)] = &[
     (NODE_FAILOVERS, "Number of times the group got a new primary or configuration epoch."),
     (NODE_QUARANTINES, "Number of times the node entered quarantine."),
     (NODE_MAY_EVICT, "Number of times the node was found to allow eviction of lock keys."),
-    (NODE_FAILURES, "Errors from the node in operations that failed, by reason."),
+    (NODE_FAILURES, "New problems of the node, and its errors in failed operations, by reason."),
     (OWED_RELEASES, "Pending releases sent to the node after reconnecting."),
     (OLD_CONNECTIONS_LEFT, "Previous connections that could not be closed on the server side."),
     (FORGOTTEN_RELEASES, "Pending releases discarded because too many were queued for the node."),
@@ -114,6 +115,8 @@ impl MetricsObserver {
         describe(GUARDS, Kind::Gauge, "Number of lock guards that currently exist.");
         describe(NODE_UP, Kind::Gauge, "1 if the node is connected, otherwise 0.");
         describe(NODE_VOTES, Kind::Gauge, "1 if the node grants new locks, otherwise 0.");
+        let help = "1 if the node is down, is refused or fails requests, otherwise 0.";
+        describe(NODE_FAILING, Kind::Gauge, help);
         let help = "1 if the node may evict lock keys, otherwise 0.";
         describe(NODE_EVICTS, Kind::Gauge, help);
         let help = "Time from sending the request until a quorum granted the lock.";
@@ -207,6 +210,8 @@ impl Observer for MetricsObserver {
             Event::HeldAfterClose { .. } => {}
             Event::NodeConnected { node, owed } => node_connected(node, *owed),
             Event::NodeDown { error } => node_down(error),
+            Event::NodeFailing { error } => node_failing(error),
+            Event::NodeRecovered { node } => node_recovered(node),
             Event::NodeFailedOver { node, .. } => count_for_node(NODE_FAILOVERS, node),
             Event::NodeQuarantined { node, .. } => node_quarantined(node),
             Event::NodeVotes { node } => node_votes(node),
@@ -244,24 +249,36 @@ fn node_connected(node: &str, pending_releases: usize) {
 }
 
 fn node_down(error: &NodeError) {
+    set_gauge(NODE_FAILING, &[("node", error.node())], 1.0);
     set_gauge(NODE_VOTES, &[("node", error.node())], 0.0);
     set_gauge(NODE_UP, &[("node", error.node())], 0.0);
     count(NODE_DOWNS, &[("node", error.node())], 1);
 }
 
 fn node_quarantined(node: &str) {
+    node_recovered(node);
     set_gauge(NODE_VOTES, &[("node", node)], 0.0);
     count_for_node(NODE_QUARANTINES, node);
 }
 
 fn node_votes(node: &str) {
+    node_recovered(node);
     set_gauge(NODE_VOTES, &[("node", node)], 1.0);
     count(NODE_QUARANTINES, &[("node", node)], 0);
 }
 
 fn node_refused(error: &NodeError) {
     set_gauge(NODE_VOTES, &[("node", error.node())], 0.0);
+    node_failing(error);
+}
+
+fn node_failing(error: &NodeError) {
+    set_gauge(NODE_FAILING, &[("node", error.node())], 1.0);
     count_failures(std::slice::from_ref(error));
+}
+
+fn node_recovered(node: &str) {
+    set_gauge(NODE_FAILING, &[("node", node)], 0.0);
 }
 
 fn node_keeps_locks(node: &str) {

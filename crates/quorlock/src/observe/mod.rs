@@ -248,6 +248,24 @@ pub enum Event {
         /// The name of the node and the reason.
         error: NodeError,
     },
+    /// A node has started to fail requests, or fails them for a new reason, even if the other nodes
+    /// still form a quorum.
+    ///
+    /// For example, the node's disk or memory is full, its replies keep arriving late, or a node that
+    /// was unreachable now rejects the password. The problem lasts until
+    /// [`NodeRecovered`](Self::NodeRecovered), [`NodeVotes`](Self::NodeVotes) or
+    /// [`NodeQuarantined`](Self::NodeQuarantined) is emitted for the node.
+    #[non_exhaustive]
+    NodeFailing {
+        /// The name of the node and the reason, including the server's error reply.
+        error: NodeError,
+    },
+    /// A request has succeeded on a node that was [failing](Self::NodeFailing).
+    #[non_exhaustive]
+    NodeRecovered {
+        /// The name of the node.
+        node: Arc<str>,
+    },
     /// A node that is a group has a new primary, or its primary has a new configuration epoch. The
     /// handle has connected to that primary, and a quarantine normally follows.
     #[non_exhaustive]
@@ -366,6 +384,10 @@ pub(crate) struct EventSink(Option<Arc<dyn Observer>>);
 impl EventSink {
     pub(crate) fn new(observer: Arc<dyn Observer>) -> Self {
         Self(Some(observer))
+    }
+
+    pub(crate) fn has_observer(&self) -> bool {
+        self.0.is_some()
     }
 
     /// Passes an event to the observer. The event is not constructed if there is no observer.

@@ -1,11 +1,16 @@
 //! An observer that logs each event through `tracing`.
 
+mod repeats;
+mod throttle;
+
 use std::collections::HashMap;
-use std::sync::{LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use ::tracing::{debug, info, warn};
 
+use self::repeats::Line;
+use self::throttle::log_or_withhold;
 use crate::error::{LostReason, NodeError, join_failures};
 use crate::observe::{Event, Observer};
 use crate::resources::Resources;
@@ -15,9 +20,14 @@ use crate::runtime::lock;
 ///
 /// | Level | Events |
 /// |---|---|
-/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeFailedOver`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `OldClusterMember`, `RaisingMaxTtl`, `JobFailed`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
-/// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeKeepsLocks`, `Repaired`, `JobSucceeded` |
+/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeFailing`, `NodeFailedOver`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `OldClusterMember`, `RaisingMaxTtl`, `JobFailed`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
+/// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeRecovered`, `NodeKeepsLocks`, `Repaired`, `JobSucceeded` |
 /// | `DEBUG` | All other events |
+///
+/// An unstable node cannot flood the log. After two lines of the same kind about one node, further
+/// ones are logged at `DEBUG`. The latest of them is logged at its normal level once they have stopped,
+/// or after a minute, with their number in the `repeats` field. This includes the failed renewals and
+/// repairs of different locks. A new problem and a lost lock are always logged immediately.
 ///
 /// If several consecutive renewals of a lock fail, only the first failure is logged as a warning.
 /// When a renewal succeeds or the lock ends, a second warning reports the number of failures in the
@@ -38,8 +48,8 @@ impl TracingObserver {
 }
 
 impl Observer for TracingObserver {
-    // `AcquireFailed` is logged at `DEBUG` because a waiting call emits it on every attempt. An
-    // outage is reported by the `NodeDown` warning, which is emitted only once.
+    // `AcquireFailed` is logged at `DEBUG` because a waiting call emits it on every attempt. The
+    // events of the nodes give the reason.
     fn observe(&self, event: &Event) {
         match event {
             Event::Acquired { resources, took, votes, margin, rounds } => {
@@ -51,9 +61,8 @@ impl Observer for TracingObserver {
             }
             Event::Extended { resources, valid_for } => log_renewal(resources, *valid_for),
             Event::ExtendFailed { resources, valid_for, failures } => {
-                log_failure(resources, *valid_for, failures);
+                log_failure(event, resources, *valid_for, failures);
             }
-            Event::Repaired { resources, node } => log_repair(resources, node),
             Event::ClockAnomaly { node, resources, missing } => {
                 warn!(target: "quorlock", %node, %resources, ?missing, "clock anomaly");
             }
@@ -76,35 +85,86 @@ impl Observer for TracingObserver {
             Event::HeldAfterClose { resources } => {
                 warn!(target: "quorlock", %resources, "lock still held after close");
             }
-            Event::NodeConnected { node, owed } => {
-                info!(target: "quorlock", %node, owed, "node connected");
-            }
-            Event::NodeDown { error } => warn!(target: "quorlock", ?error, "node down"),
             Event::NodeFailedOver { node, primary, epoch } => log_failover(node, primary, *epoch),
-            Event::NodeQuarantined { node, ends_in } => {
-                warn!(target: "quorlock", %node, ?ends_in, "node in quarantine");
-            }
-            Event::NodeVotes { node } => info!(target: "quorlock", %node, "node grants new locks"),
-            Event::NodeRefused { error } => warn!(target: "quorlock", ?error, "node is unusable"),
-            Event::NodeMayEvict { node, policy } => {
-                warn!(target: "quorlock", %node, policy, "node may evict locks");
-            }
-            Event::NodeKeepsLocks { node } => {
-                info!(target: "quorlock", %node, "node can no longer evict locks");
-            }
             Event::RaisingMaxTtl { node, from, to } => {
                 warn!(target: "quorlock", %node, ?from, ?to, "raising max_ttl for all clients");
             }
             Event::OldClusterMember { node, member, version } => {
                 warn!(target: "quorlock", %node, member, version, "cluster member is too old to be safe");
             }
-            Event::OldConnectionLeft { node } => {
-                warn!(target: "quorlock", %node, "old connection could not be closed on the node");
+            Event::NodeDown { error }
+            | Event::NodeFailing { error }
+            | Event::NodeRefused { error } => {
+                log_throttled(Some(error.shared_name()), event);
             }
-            Event::OwedReleaseDropped { node } => {
-                warn!(target: "quorlock", %node, "pending release dropped");
+            Event::NodeConnected { node, .. }
+            | Event::NodeRecovered { node }
+            | Event::NodeQuarantined { node, .. }
+            | Event::NodeVotes { node }
+            | Event::NodeMayEvict { node, .. }
+            | Event::NodeKeepsLocks { node }
+            | Event::OldConnectionLeft { node }
+            | Event::OwedReleaseDropped { node }
+            | Event::Repaired { node, .. } => {
+                log_throttled(Some(node), event);
             }
         }
+    }
+}
+
+/// Logs an event that `node` may cause many times. Returns `false` if it was logged only at `DEBUG`.
+fn log_throttled(node: Option<&Arc<str>>, event: &Event) -> bool {
+    let is_logged = log_or_withhold(node, event, log_line);
+    if !is_logged {
+        debug!(target: "quorlock", ?event, "repeated event");
+    }
+    is_logged
+}
+
+fn log_line(Line { event, repeats }: Line) {
+    match event {
+        Event::ExtendFailed { resources, valid_for, failures } if repeats.is_none() => {
+            warn!(target: "quorlock", %resources, ?valid_for, failures = join_failures(&failures), "renewal failed");
+        }
+        Event::ExtendFailed { failures, .. } => {
+            warn!(target: "quorlock", failures = join_failures(&failures), repeats, "more renewals failed earlier");
+        }
+        Event::Repaired { resources, node } => {
+            info!(target: "quorlock", %resources, %node, repeats, "repaired");
+        }
+        Event::NodeConnected { node, owed } => {
+            info!(target: "quorlock", %node, owed, repeats, "node connected");
+        }
+        Event::NodeDown { error } => warn!(target: "quorlock", ?error, repeats, "node down"),
+        Event::NodeFailing { error } => {
+            warn!(target: "quorlock", ?error, repeats, "node fails requests");
+        }
+        Event::NodeRecovered { node } => {
+            info!(target: "quorlock", %node, repeats, "node recovered")
+        }
+        Event::NodeQuarantined { node, ends_in } => {
+            warn!(target: "quorlock", %node, ?ends_in, repeats, "node in quarantine");
+        }
+        Event::NodeVotes { node } => {
+            info!(target: "quorlock", %node, repeats, "node grants new locks");
+        }
+        Event::NodeRefused { error } => {
+            warn!(target: "quorlock", ?error, repeats, "node is unusable")
+        }
+        Event::NodeMayEvict { node, policy } => {
+            warn!(target: "quorlock", %node, policy, repeats, "node may evict locks");
+        }
+        Event::NodeKeepsLocks { node } => {
+            info!(target: "quorlock", %node, repeats, "node can no longer evict locks");
+        }
+        Event::OldConnectionLeft { node } => {
+            warn!(target: "quorlock", %node, repeats, "old connection could not be closed on the node");
+        }
+        Event::OwedReleaseDropped { node } => {
+            warn!(target: "quorlock", %node, repeats, "pending release dropped");
+        }
+        // No other event is throttled.
+        _ => {}
     }
 }
 
@@ -114,11 +174,14 @@ fn log_renewal(resources: &Resources, valid_for: Duration) {
 }
 
 /// Logs a failed renewal. Only the first of several consecutive failures is a warning.
-fn log_failure(resources: &Resources, valid_for: Duration, failures: &[NodeError]) {
-    let failures = join_failures(failures);
-    match record_failure(resources) {
-        0 => warn!(target: "quorlock", %resources, ?valid_for, failures, "renewal failed"),
-        _ => debug!(target: "quorlock", %resources, ?valid_for, failures, "renewal failed again"),
+fn log_failure(event: &Event, resources: &Resources, valid_for: Duration, failures: &[NodeError]) {
+    if record_failure(resources) > 0 {
+        let failures = join_failures(failures);
+        debug!(target: "quorlock", %resources, ?valid_for, failures, "renewal failed again");
+    } else if log_throttled(failures.first().map(NodeError::shared_name), event)
+        && let Some(failed) = lock(&FAILURE_COUNTS).get_mut(resources)
+    {
+        failed.has_warned = true;
     }
 }
 
@@ -128,7 +191,7 @@ fn log_loss(
     stood_still: Option<Duration>,
     is_renewal_unsent: bool,
 ) {
-    let failed = Some(reset_failures(resources)).filter(|failed| *failed > 0);
+    let failed = Some(reset_failures(resources).count).filter(|failed| *failed > 0);
     let stood_still = stood_still.map(|span| format!("{span:.1?}"));
     let hint = is_renewal_unsent.then_some("the renewal was never sent; check for blocking code");
     warn!(target: "quorlock", %resources, %reason, failed, stood_still, hint, "lost");
@@ -136,10 +199,6 @@ fn log_loss(
 
 fn log_failover(node: &str, primary: &str, epoch: u64) {
     warn!(target: "quorlock", %node, %primary, epoch, "node failed over");
-}
-
-fn log_repair(resources: &Resources, node: &str) {
-    info!(target: "quorlock", %resources, %node, "repaired");
 }
 
 fn log_release(resources: &Resources, valid_for: Duration, free_in: Duration) {
@@ -164,21 +223,29 @@ fn log_transfer(resources: &Resources) {
     log_end_of_failures(resources);
 }
 
-/// Logs the number of consecutive renewal failures of a lock, if there were any, and resets it.
+/// Logs the number of consecutive renewal failures of a lock, if they caused a warning, and resets it.
 fn log_end_of_failures(resources: &Resources) {
-    match reset_failures(resources) {
-        0 => {}
-        failed => warn!(target: "quorlock", %resources, failed, "renewal failures ended"),
+    if let FailedRenewals { count, has_warned: true } = reset_failures(resources) {
+        warn!(target: "quorlock", %resources, failed = count, "renewal failures ended");
     }
 }
 
+/// The consecutive failed renewals of one lock.
+#[derive(Default)]
+struct FailedRenewals {
+    count: u64,
+    /// Whether the first of them was logged as a warning.
+    has_warned: bool,
+}
+
 /// The maximum number of locks whose failures are counted. For any further lock, every failure is
-/// logged as a warning.
+/// treated as its first.
 const MAX_TRACKED_LOCKS: usize = 1024;
 
 /// The number of consecutive failed renewals of each lock. The table is global because
 /// `TracingObserver` has no fields.
-static FAILURE_COUNTS: LazyLock<Mutex<HashMap<Resources, u64>>> = LazyLock::new(Mutex::default);
+static FAILURE_COUNTS: LazyLock<Mutex<HashMap<Resources, FailedRenewals>>> =
+    LazyLock::new(Mutex::default);
 
 /// Records a failed renewal and returns the number of consecutive failures before it.
 fn record_failure(resources: &Resources) -> u64 {
@@ -186,14 +253,14 @@ fn record_failure(resources: &Resources) -> u64 {
     if failed.len() >= MAX_TRACKED_LOCKS && !failed.contains_key(resources) {
         return 0;
     }
-    let times = failed.entry(resources.clone()).or_default();
+    let times = &mut failed.entry(resources.clone()).or_default().count;
     *times += 1;
     *times - 1
 }
 
 /// Resets the failure count of a lock that was renewed or has ended, and returns the previous
 /// count.
-fn reset_failures(resources: &Resources) -> u64 {
+fn reset_failures(resources: &Resources) -> FailedRenewals {
     lock(&FAILURE_COUNTS).remove(resources).unwrap_or_default()
 }
 
@@ -338,8 +405,9 @@ mod tests {
     fn consecutive_renewal_failures_are_logged_when_they_begin_and_end() {
         let of = |name: &str| Resources::from(name);
         let valid_for = Duration::from_secs(1);
+        let failures = || vec![NodeError::new(&"n".into(), NodeErrorKind::Down.into())];
         let failed =
-            |name| Event::ExtendFailed { resources: of(name), valid_for, failures: Vec::new() };
+            |name| Event::ExtendFailed { resources: of(name), valid_for, failures: failures() };
         let mut events = vec![failed("a"); 18];
         events.insert(7, failed("b"));
         events.push(Event::Extended { resources: of("a"), valid_for });

@@ -174,6 +174,9 @@ fn every_event_updates_its_metrics() {
         "quorlock_node_downs_total b:1/0 1",
         "quorlock_node_evicts a:1/0 1",
         "quorlock_node_evicts b:1/0 0",
+        "quorlock_node_failing a:1/0 0",
+        "quorlock_node_failing b:1/0 0",
+        "quorlock_node_failing c:1/0 1",
         "quorlock_node_failovers_total b:1/0 1",
         "quorlock_node_failures_total b:1/0 no_answer 1",
         "quorlock_node_failures_total c:1/0 down 1",
@@ -214,6 +217,18 @@ fn gauges_track_the_guard_count_and_the_latest_node_state() {
     let down = || Event::NodeDown { error: failure("a:1/0", NodeErrorKind::Down) };
     let state = |events: &[Event]| recorded(events)["quorlock_node_up a:1/0"].clone();
     assert_eq!([state(&[up(), down()]), state(&[up(), down(), up()])], ["0", "1"]);
+}
+
+#[test]
+fn a_node_counts_as_failing_until_it_recovers_or_passes_a_check() {
+    let failing = || Event::NodeFailing { error: failure("a", NodeErrorKind::Refused) };
+    let expected = ["quorlock_node_failing a 1", "quorlock_node_failures_total a refused 1"];
+    assert_eq!(changed(&[failing()]), expected);
+    for end in [Event::NodeRecovered { node: node("a") }, Event::NodeVotes { node: node("a") }] {
+        assert_eq!(recorded(&[failing(), end])["quorlock_node_failing a"], "0");
+    }
+    let down = Event::NodeDown { error: failure("a", NodeErrorKind::Down) };
+    assert_eq!(recorded(&[down])["quorlock_node_failing a"], "1");
 }
 
 #[test]

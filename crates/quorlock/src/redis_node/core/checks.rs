@@ -126,19 +126,22 @@ impl NodeCore {
     pub(super) fn report_eligibility(&self, before: Option<&Eligibility>, after: &Eligibility) {
         use Eligibility::{Eligible, Quarantined, Refused};
         let name = || Arc::clone(&self.name);
-        match (before, after) {
-            (Some(Eligible), Eligible) | (Some(Quarantined { .. }), Quarantined { .. }) => {}
-            (Some(Refused(old)), Refused(new)) if old.kind() == new.kind() => {}
-            (_, Eligible) => self.events.emit(|| Event::NodeVotes { node: name() }),
+        let event = match (before, after) {
+            (Some(Eligible), Eligible) | (Some(Quarantined { .. }), Quarantined { .. }) => return,
+            (Some(Refused(old)), Refused(new)) if old.is_same_problem(new) => return,
+            // The wording differs while the connection to a replica is being replaced.
+            (Some(old), new) if old.is_replica() && new.is_replica() => return,
+            (_, Eligible) => Event::NodeVotes { node: name() },
             (_, Quarantined { until, .. }) => {
                 let ends_in = until.saturating_duration_since(self.clock.now());
-                self.events.emit(|| Event::NodeQuarantined { node: name(), ends_in });
+                Event::NodeQuarantined { node: name(), ends_in }
             }
             (_, Refused(failure)) => {
-                let error = NodeError::new(&self.name, failure.clone());
-                self.events.emit(|| Event::NodeRefused { error });
+                Event::NodeRefused { error: NodeError::new(&self.name, failure.clone()) }
             }
-        }
+        };
+        lock(&self.state).health.forget_problem();
+        self.events.emit(|| event);
     }
 
     /// Emits an event if the eviction policy has changed. `None` means that locks cannot be

@@ -49,11 +49,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::error::NodeErrorKind;
+use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::ReplyTo;
 use crate::quorum::retry::jittered;
-use crate::redis_node::core::eligibility::Step;
+use crate::redis_node::core::eligibility::{Eligibility, Step};
 use crate::redis_node::core::outbox::{EXPIRY_SLACK, MAX_IN_FLIGHT, Outbox, ReleaseState};
 use crate::redis_node::core::session::{Origin, Session};
 use crate::redis_node::core::{Link, NodeCore, NodeState};
@@ -128,7 +128,42 @@ impl NodeCore {
         let dropped = outbox.trim(self.clock.now());
         drop(state);
         self.report_dropped(dropped);
+        self.observe_unsent(to.request(), &failure);
         to.send(Reply::Failed(failure));
+    }
+
+    /// Reports why a request was not sent, unless the node's other events have given the reason.
+    #[cold]
+    fn observe_unsent(&self, request: &NodeRequest, failure: &Failure) {
+        if !matches!(failure.kind(), NodeErrorKind::Overloaded | NodeErrorKind::Unconfirmed) {
+            return;
+        }
+        let mut state = lock(&self.state);
+        if state.seems_usable()
+            && let Some(change) = state.health.note_failure(request, failure)
+        {
+            drop(state);
+            self.report_health(change);
+        }
+    }
+
+    /// Reports whether these replies show that the node has started or stopped failing.
+    fn observe_replies(&self, arrived: &[(InFlight, Outcome)]) {
+        let now = self.clock.now();
+        let mut state = lock(&self.state);
+        if !state.seems_usable() {
+            return;
+        }
+        let mut changes = Vec::new();
+        for (sent, outcome) in arrived {
+            if let Outcome::Reply(reply) = outcome {
+                changes.extend(state.health.note_reply(sent.to.request(), reply, now));
+            }
+        }
+        drop(state);
+        for change in changes {
+            self.report_health(change);
+        }
     }
 
     /// Queues every pending release on a new `session`, ahead of any other request (invariant 3).
@@ -338,6 +373,11 @@ impl NodeCore {
 }
 
 impl NodeState {
+    /// Returns whether the node is connected, and its latest check has not refused it.
+    fn seems_usable(&self) -> bool {
+        self.session().is_some_and(|it| !matches!(it.check.eligibility, Eligibility::Refused(_)))
+    }
+
     /// Updates the node's state from the reply to a request that is not a release.
     ///
     /// A success proves that this handle has the ACL permissions that locks need. A granted acquire

@@ -110,6 +110,8 @@ impl NodeCore {
         let was_reported_down = matches!(old, Link::Down(_)) && !was_reconnecting;
         if !reconnects && !was_reported_down {
             self.events.emit(|| Event::NodeDown { error: NodeError::new(&self.name, failure) });
+        } else if !reconnects && matches!(&old, Link::Down(old) if !old.is_same_problem(&failure)) {
+            self.events.emit(|| Event::NodeFailing { error: NodeError::new(&self.name, failure) });
         }
     }
 

@@ -13,6 +13,7 @@ pub(crate) mod checks;
 pub(crate) mod connection;
 pub(crate) mod eligibility;
 pub(crate) mod exchange;
+mod health;
 pub(crate) mod last_server;
 mod link;
 pub(crate) mod outbox;
@@ -28,11 +29,12 @@ use tokio::sync::Notify;
 
 use self::connection::Identity;
 use self::eligibility::Step;
+use self::health::{Health, HealthChange};
 use self::last_server::LastServer;
 use self::outbox::Outbox;
 use self::peers::Takeover;
 use self::session::Session;
-use crate::error::Failure;
+use crate::error::{Failure, NodeError};
 use crate::observe::{Event, EventSink};
 use crate::quorum::message::NodeRequest;
 use crate::quorum::node::{OnDataLoss, ReplyTo, Urgency};
@@ -116,6 +118,15 @@ impl NodeCore {
         }
     }
 
+    fn report_health(&self, change: HealthChange) {
+        self.events.emit(|| match change {
+            HealthChange::Failing(failure) => {
+                Event::NodeFailing { error: NodeError::new(&self.name, failure) }
+            }
+            HealthChange::Recovered => Event::NodeRecovered { node: Arc::clone(&self.name) },
+        });
+    }
+
     fn renew_held_locks(&self) {
         if let Some(on_data_loss) = self.on_data_loss.get() {
             on_data_loss();
@@ -135,6 +146,7 @@ struct NodeState {
     /// Set when a renewal fails; see `connect/attempts.rs`.
     urgency: Option<Urgency>,
     outbox: Outbox,
+    health: Health,
     /// The furthest step that has ever succeeded on this node: login, node check or lock request.
     furthest_step: Step,
     /// The number of connections established so far.
