@@ -15,3 +15,4 @@ mod run_job;
 mod run_once;
 mod scheduled_jobs;
 mod secrets;
+mod several_runtimes;

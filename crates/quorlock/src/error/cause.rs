@@ -46,6 +46,10 @@ pub enum Cause {
     WrongScheme,
     /// The DNS lookup of the host name is taking too long.
     SlowLookup,
+    /// The runtime that serves the handle's connections is blocked.
+    RuntimeBlocked,
+    /// The runtime that served the handle's connections has shut down.
+    RuntimeEnded,
     /// The server accepts only local connections, because it has no password.
     ProtectedMode,
     /// The server has reached its limit of connections.

@@ -12,6 +12,7 @@ const PASSWORD_REQUIRED_HINT: &str =
 const WRONG_PASSWORD_HINT: &str =
     "check the username and password in the node's URL or in the client's settings";
 const ACL_HINT: &str = "run `ACL LOG` on this node to see which command or key was rejected, and allow it for quorlock's own user";
+const RUNTIME_HINT: &str = "use `build_with_own_thread` if several runtimes share the handle, or if your code can block every worker";
 /// How many letters identify a reason whose cause is unknown. The rest may name a key or a script.
 const COMPARED_LETTERS: usize = 32;
 
@@ -354,6 +355,12 @@ impl Failure {
             && self.cause().is_some_and(|cause| cause.is_redirection())
     }
 
+    /// Returns whether the connection is gone, although neither the server nor the network gave a reason.
+    pub(crate) fn is_unexplained_disconnect(&self) -> bool {
+        matches!(self.kind, NodeErrorKind::Down | NodeErrorKind::Disconnected)
+            && self.source.is_none()
+    }
+
     /// Returns the kind of failure.
     pub fn kind(&self) -> NodeErrorKind {
         self.kind
@@ -408,6 +415,7 @@ impl fmt::Display for Failure {
                 "give all clients a `prefix` with a hash tag, such as `{EXAMPLE_PREFIX}`, which \
                  keeps all keys in one slot"
             ),
+            Some(Cause::RuntimeBlocked | Cause::RuntimeEnded) => RUNTIME_HINT,
             Some(cause) if cause.is_denied_by_acl() => ACL_HINT,
             _ => return Ok(()),
         };

@@ -53,6 +53,8 @@ fn cause(error: &NodeError) -> Option<&'static str> {
             | Cause::CertificateUntrusted,
         ) => "the TLS handshake failed",
         Some(Cause::WrongScheme) => "the URL scheme may not match the server's TLS setting",
+        Some(Cause::RuntimeBlocked) => "the handle's runtime was blocked",
+        Some(Cause::RuntimeEnded) => "the handle's runtime has shut down",
         _ if error.kind().is_config_problem() => "a node is misconfigured",
         _ => return None,
     };

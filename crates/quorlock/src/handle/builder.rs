@@ -588,6 +588,8 @@ impl Builder {
     /// Like [`build`](Self::build), but the handle serves its connections and renews its locks on
     /// its own thread.
     ///
+    /// Use this if several runtimes share the handle, as in actix-web or with a `static` in tests.
+    ///
     /// Such a handle keeps its locks even if blocking code occupies every worker of your runtime,
     /// which takes only one task on a host with one CPU. Each request passes between two threads,
     /// which lowers the throughput. A process that forks must build the handle after the fork.

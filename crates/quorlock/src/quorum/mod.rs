@@ -41,7 +41,7 @@ use self::message::{NodeRequest, Reply};
 use self::node::{INITIAL_CONNECT_TIMEOUT, Inbox, Node, OnGap, OnReply, ReplyTo, WakePolicy};
 use self::retakes::Retakes;
 use self::verdict::{NodeSet, Tally, Verdict, Vote, quorum};
-use crate::error::{Failure, NodeError, NodeErrorKind, describe_pause, pause};
+use crate::error::{Cause, Failure, NodeError, NodeErrorKind, describe_pause, pause};
 use crate::holders::{Listing, Reports};
 use crate::observe::EventSink;
 use crate::resources::Name;
@@ -95,6 +95,16 @@ impl Nodes {
 
     pub(crate) fn all(&self) -> NodeSet {
         NodeSet::first(self.list.len())
+    }
+
+    /// Returns the error for a request that failed on node `index`.
+    fn error(&self, index: usize, mut failure: Failure) -> NodeError {
+        if failure.is_unexplained_disconnect() && self.coalescer.has_just_shut_down() {
+            let reason = "the runtime that served the handle's connections has shut down";
+            failure =
+                Failure::with_source(failure.kind(), Cause::RuntimeEnded.described_as(reason));
+        }
+        NodeError::new(self.list[index].name(), failure)
     }
 
     /// Reports a *gap*: node `index` lacks the keys with `lock_value`, although a quorum has them.
@@ -475,9 +485,6 @@ impl Ballot {
             .map(|index| (index, silence(index)));
         let mut failures: Vec<(usize, Failure)> = self.failures.into_iter().chain(silent).collect();
         failures.sort_by_key(|(index, _)| *index);
-        failures
-            .into_iter()
-            .map(|(index, failure)| NodeError::new(nodes.list[index].name(), failure))
-            .collect()
+        failures.into_iter().map(|(index, failure)| nodes.error(index, failure)).collect()
     }
 }

@@ -77,7 +77,8 @@ pub(crate) mod protocol;
 mod wire;
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Instant;
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -110,17 +111,19 @@ pub(crate) use self::wire::transport::Sockets;
 #[cfg(feature = "_tls")]
 pub(crate) use self::wire::transport::tls::Certificates;
 pub use self::wire::transport::{Abort, Connector, Wire};
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::holders::{Holder, Listing};
 use crate::observe::EventSink;
 use crate::quorum::history_store::HistoryStore;
-use crate::quorum::node::{ChangeOutcome, KeyWatch, Mode, Node, OnDataLoss, ReplyTo, Urgency};
+use crate::quorum::node::{
+    ChangeOutcome, INITIAL_CONNECT_TIMEOUT, KeyWatch, Mode, Node, OnDataLoss, ReplyTo, Urgency,
+};
 use crate::quorum::node_status::NodeStatus;
 use crate::quorum::notice::{QueueId, Subscription};
 use crate::resources::Name;
-use crate::runtime::Entropy;
 use crate::runtime::clock::{Clock, Spawner};
 use crate::runtime::event_loop::EventLoop;
+use crate::runtime::{Entropy, lock};
 
 /// The settings and shared services needed to create a [`RedisNode`].
 pub(crate) struct Parts {
@@ -149,6 +152,8 @@ pub(crate) struct RedisNode {
     services: Arc<EventLoop>,
     /// Dropping this sender makes the connection task exit once no release is pending.
     alive: watch::Sender<()>,
+    /// When the connection task was last started.
+    started_at: Mutex<Option<Instant>>,
 }
 
 impl RedisNode {
@@ -190,7 +195,15 @@ impl RedisNode {
             first_attempt: OnceLock::new(),
         });
         let alive = watch::Sender::new(());
-        Self { core, monitor, dialer, inquirer, services: parts.services, alive }
+        Self {
+            core,
+            monitor,
+            dialer,
+            inquirer,
+            services: parts.services,
+            alive,
+            started_at: Mutex::default(),
+        }
     }
 
     /// Asks all witnesses of the node, or returns `None` if it is not a group.
@@ -202,11 +215,23 @@ impl RedisNode {
         })
     }
 
+    /// Returns whether the runtime of the connection task keeps it from sending requests.
+    fn is_runtime_blocked(&self) -> bool {
+        if self.core.is_settled() {
+            return self.core.is_task_stalled();
+        }
+        // A task that runs has reported the result of its first attempt by then.
+        let now = self.core.clock.now();
+        lock(&self.started_at)
+            .is_some_and(|at| now.saturating_duration_since(at) >= INITIAL_CONNECT_TIMEOUT)
+    }
+
     /// Starts the connection task, unless it is already running.
     fn start(&self) {
         if self.core.is_settled() || !self.core.mark_connecting() {
             return;
         }
+        *lock(&self.started_at) = Some(self.core.clock.now());
         let task = connection_task(Arc::clone(&self.dialer), self.alive.subscribe());
         self.services.run(match &self.dialer.group {
             Some(group) => Box::pin(with_roll_calls(Arc::clone(group), task)),
@@ -253,6 +278,14 @@ impl Node for RedisNode {
     }
 
     fn timeout_failure(&self) -> Failure {
+        if self.is_runtime_blocked() {
+            let reason = "the request was never sent, because the runtime that serves the \
+                          handle's connections was blocked";
+            return Failure::with_source(
+                NodeErrorKind::NoAnswer,
+                Cause::RuntimeBlocked.described_as(reason),
+            );
+        }
         // A request waits only for the first connection.
         match self.dialer.first_attempt.get() {
             Some(attempt) if !self.is_settled() && attempt.is_looking_up() => {

@@ -67,6 +67,12 @@ impl SystemClock {
         saturating_add(tokio::time::Instant::now().into_std(), suspended)
     }
 
+    /// Returns the time on a clock that all runtimes share, even if a test has paused theirs.
+    #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]
+    pub(crate) fn real_now(self) -> Instant {
+        Instant::now()
+    }
+
     /// Returns a single timer if a test has paused tokio's clock and advanced it. Polling is then
     /// unnecessary, and would make a simulated week take seconds.
     #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]

@@ -22,14 +22,18 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
 
-use crate::runtime::clock::Spawner;
+use crate::runtime::clock::{Spawner, SystemClock};
 use crate::runtime::movable::MovableTask;
 use crate::runtime::{ServingProcess, lock, opaque_debug};
+
+/// For this long after a runtime has shut down, that explains why a connection is closed.
+const SHUTDOWN_AFTERMATH: Duration = Duration::from_secs(1);
 
 type Service = BoxFuture<'static, ()>;
 
@@ -227,6 +231,7 @@ impl Drop for Task {
             // child shares with its parent.
             return std::mem::forget(std::mem::take(&mut self.services));
         }
+        *lock(&self.coalescer.0.shut_down_at) = Some(SystemClock.real_now());
         let mut arrivals = lock(&self.arrivals);
         arrivals.task = None;
         self.coalescer.home().leave();
@@ -246,6 +251,8 @@ struct CoalescerState {
     home: ServingProcess,
     task: MovableTask,
     iterations: AtomicU64,
+    /// When the task was last dropped with its runtime.
+    shut_down_at: Mutex<Option<Instant>>,
     /// The number of operations that are waiting for a verdict. Counting outstanding replies
     /// instead would not work: the late replies to an acquire would delay its release by one
     /// iteration.
@@ -276,6 +283,14 @@ impl WriteCoalescer {
     /// Returns how often that task has run, or `None` if it never has, as with `InMemory`.
     pub(crate) fn iterations(&self) -> Option<u64> {
         Some(self.0.iterations.load(Ordering::Relaxed)).filter(|count| *count > 0)
+    }
+
+    /// Returns whether that task's runtime has just shut down, which closed all connections.
+    pub(crate) fn has_just_shut_down(&self) -> bool {
+        let shut_down_at = *lock(&self.0.shut_down_at);
+        shut_down_at.is_some_and(|at| {
+            SystemClock.real_now().saturating_duration_since(at) < SHUTDOWN_AFTERMATH
+        })
     }
 
     /// Records that a caller has queued requests and is waiting for the verdict. Each call must be

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 
-use crate::error::{Error, NodeError, NodeErrorKind};
+use crate::error::{Error, NodeError};
 use crate::lock::acquire::LockParams;
 use crate::lock::acquire::attempt::attempt_direct;
 use crate::lock::acquire::failure::check_foreign_key;
@@ -86,8 +86,8 @@ pub(crate) async fn attempt_shared(
 
 /// Returns a failure that reports every node as not having replied.
 fn timed_out(client: &Client) -> AcquireFailure {
-    let names = client.nodes.names.iter();
-    let failures = names.map(|name| NodeError::new(name, NodeErrorKind::NoAnswer.into()));
+    let nodes = client.nodes.list.iter();
+    let failures = nodes.map(|node| NodeError::new(node.name(), node.timeout_failure()));
     AcquireFailure::NoQuorum(failures.collect())
 }
 

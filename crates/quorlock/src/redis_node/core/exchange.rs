@@ -323,6 +323,19 @@ impl NodeCore {
         }
     }
 
+    /// Returns whether requests are not being sent, because the connection task is not being polled.
+    pub(crate) fn is_task_stalled(&self) -> bool {
+        let now = self.clock.now();
+        let is_overdue = |unsent: &InFlight| {
+            let request = unsent.to.request();
+            // A request that is being resent was queued later than it was made.
+            unsent.release.is_none()
+                && now.saturating_duration_since(request.asked) >= request.time_limit / 2
+        };
+        let state = lock(&self.state);
+        state.session().is_some_and(|it| it.connection.pipeline.is_driver_stalled(is_overdue))
+    }
+
     /// Returns the number of releases that the node has not confirmed, and whose keys may exist.
     pub(crate) fn pending_releases(&self) -> usize {
         lock(&self.state).outbox.count(self.clock.now())

@@ -102,6 +102,14 @@ impl<R: Batchable> SendQueue<R> {
         self.out.is_empty() && self.batch.is_empty()
     }
 
+    pub(crate) fn requests(&self) -> impl Iterator<Item = &R> {
+        let alone = self.awaited.iter().filter_map(|awaited| match awaited {
+            Awaited::Request(request) => Some(request),
+            _ => None,
+        });
+        alone.chain(&self.batch)
+    }
+
     /// Returns `true` if the connection is closed, in which case nothing may be pushed.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed

@@ -10,6 +10,7 @@ pub(crate) mod decoder;
 use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
@@ -36,6 +37,8 @@ pub(crate) struct Pipeline<R> {
     queue: Mutex<SendQueue<R>>,
     /// Wakes the driver.
     driver: AtomicWaker,
+    /// Whether the stream did not accept the latest write.
+    is_congested: AtomicBool,
 }
 
 impl<R: Batchable> Pipeline<R> {
@@ -89,6 +92,11 @@ impl<R: Batchable> Pipeline<R> {
         replies
     }
 
+    /// Returns whether an overdue request is still queued only because the driver has not run.
+    pub(crate) fn is_driver_stalled(&self, is_overdue: impl Fn(&R) -> bool) -> bool {
+        !self.is_congested.load(Ordering::Relaxed) && lock(&self.queue).requests().any(is_overdue)
+    }
+
     /// Closes the current batch of releases, so that everything queued so far is sent before
     /// anything that is queued later.
     pub(crate) fn close_batch(&self) {
@@ -138,7 +146,11 @@ impl<R: Batchable> Driver<R> {
         on_push: impl Fn(PushInfo) + Send + 'static,
     ) -> (Arc<Pipeline<R>>, Self) {
         let queue = Mutex::new(SendQueue::new());
-        let pipeline = Arc::new(Pipeline { queue, driver: AtomicWaker::new() });
+        let pipeline = Arc::new(Pipeline {
+            queue,
+            driver: AtomicWaker::new(),
+            is_congested: AtomicBool::new(false),
+        });
         let driver = Self {
             wire,
             pipeline: Arc::clone(&pipeline),
@@ -287,7 +299,10 @@ impl<R: Batchable> Driver<R> {
     /// Writes as much of the queued data as the stream accepts.
     fn write(&mut self, cx: &mut Context<'_>) {
         while !self.is_write_closed && (self.sent < self.sending.len() || self.take_queued()) {
-            match Pin::new(&mut self.wire).poll_write(cx, &self.sending[self.sent..]) {
+            let result = Pin::new(&mut self.wire).poll_write(cx, &self.sending[self.sent..]);
+            let is_congested = !matches!(result, Poll::Ready(Ok(1..)));
+            self.pipeline.is_congested.store(is_congested, Ordering::Relaxed);
+            match result {
                 Poll::Pending => return,
                 Poll::Ready(Ok(0) | Err(_)) => self.is_write_closed = true,
                 Poll::Ready(Ok(written)) => {
