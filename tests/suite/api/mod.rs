@@ -8,6 +8,7 @@ mod history;
 mod holders;
 mod in_memory;
 mod lease_transfer;
+mod migration;
 mod node_log;
 mod observers;
 mod run;

@@ -123,8 +123,11 @@ pub enum Error {
     /// waiting does not help. Use a different lock name, or set a
     /// [`prefix`](crate::Builder::prefix) to keep locks separate from other data. Before you delete
     /// the key, find out which program uses it.
+    ///
+    /// A client that locks with `SETNX` and then `EXPIRE` briefly leaves such a key. A waiting call
+    /// therefore keeps trying for about half a second, but `try_lock` fails immediately.
     #[error(
-        "{resources} cannot be locked: another program has created a key with the same name and no expiry. Use a different lock name, or set a `prefix`. Delete the key only if no program needs it{}",
+        "{resources} cannot be locked: another program has created a key with the same name and no expiry. If the key is that program's lock, make it set the expiry with `SET NX PX`. Otherwise, use a different lock name, or set a `prefix`. Delete the key only if no program needs it{}",
         failures_suffix(failures)
     )]
     #[non_exhaustive]
@@ -425,10 +428,15 @@ pub(crate) fn any_quarantined(failures: &[NodeError]) -> bool {
 
 /// Mentions `quarantine=off` if every node in quarantine is local, as it is during development.
 fn waiver_hint(failures: &[NodeError]) -> &'static str {
-    let mut quarantined = failures.iter().filter(|it| it.kind() == NodeErrorKind::Quarantined);
-    let is_local = |error: &NodeError| error.failure().is_caused_by(&Cause::LocalQuarantine);
-    if any_quarantined(failures) && quarantined.all(is_local) {
+    let all_have = |cause| {
+        let mut quarantined = failures.iter().filter(|it| it.kind() == NodeErrorKind::Quarantined);
+        any_quarantined(failures) && quarantined.all(|it| it.failure().is_caused_by(&cause))
+    };
+    if all_have(Cause::LocalQuarantine) {
         ", or add `?quarantine=off` to each URL, which lets a restart give a lock to two clients"
+    } else if all_have(Cause::LocalQuarantineWithoutUrl) {
+        ", or pass URLs with `?quarantine=off` to `Redlock::builder`, which lets a restart give a \
+         lock to two clients. A redis-rs client discards that parameter"
     } else {
         ""
     }

@@ -97,6 +97,9 @@ impl Redlock {
     /// command from taking effect. These connections use RESP3 if the server supports it, and
     /// ignore the client's TCP settings and library name.
     ///
+    /// redis-rs discards quorlock's URL parameters, such as `quarantine=off`. To use them, pass the
+    /// URLs to [`builder`](Self::builder) instead.
+    ///
     /// [`build`](Builder::build) rejects clients that carry their own certificates. Configure
     /// certificates with [`tls_roots`](Builder::tls_roots) and
     /// [`tls_identity`](Builder::tls_identity) instead. A client that uses `insecure` requires the
@@ -122,7 +125,9 @@ impl Redlock {
     pub fn builder_from_clients<C: Borrow<RedisClient>>(
         clients: impl IntoIterator<Item = C>,
     ) -> Builder {
-        Builder::new(addresses_from_clients(clients))
+        let mut builder = Builder::new(addresses_from_clients(clients));
+        builder.settings.has_urls = false;
+        builder
     }
 }
 

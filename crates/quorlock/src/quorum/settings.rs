@@ -67,6 +67,8 @@ pub(crate) struct Settings {
     pub(crate) eviction: Eviction,
     /// The node names, in the order of the URLs. If `None`, they are derived from the addresses.
     pub(crate) node_names: Option<Vec<String>>,
+    /// Whether the nodes were given as URLs, so that an error can suggest a URL parameter.
+    pub(crate) has_urls: bool,
 }
 
 impl Default for Settings {
@@ -86,6 +88,7 @@ impl Default for Settings {
             durability: Durability::MayForget,
             eviction: Eviction::Warn,
             node_names: None,
+            has_urls: true,
         }
     }
 }

@@ -159,6 +159,12 @@ impl<T: AsRef<str>> From<&[T]> for Resources {
     }
 }
 
+impl<T: AsRef<str>> From<&Vec<T>> for Resources {
+    fn from(names: &Vec<T>) -> Self {
+        Self::from(names.as_slice())
+    }
+}
+
 /// The validated Redis keys for a set of resources. There is at least one key, and the number and
 /// length of the keys are within the limits.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use crate::error::{Error, NodeError, any_quarantined};
+use crate::error::{Cause, Error, Failure, NodeError, any_quarantined};
 use crate::lock::acquire::LockParams;
 use crate::lock::acquire::occupancy::Occupancy;
 use crate::lock::algorithm::AcquireFailure;
@@ -41,17 +41,14 @@ pub(crate) fn on_failure(
 
 /// Returns `true` if no further attempt can succeed within the call's wait timeout.
 ///
-/// This is the case if foreign keys block the lock, if too many nodes are misconfigured, or if
-/// their quarantine outlasts the timeout.
+/// This is the case if too many nodes are misconfigured, or if their quarantine outlasts the timeout.
 pub(crate) fn should_stop_retrying(
     client: &Client,
     params: &LockParams,
     failure: &AcquireFailure,
     limit: &mut WaitLimit,
 ) -> bool {
-    let AcquireFailure::NoQuorum(failures) = failure else {
-        return matches!(failure, AcquireFailure::ForeignKey(_));
-    };
+    let AcquireFailure::NoQuorum(failures) = failure else { return false };
     if failure.is_final(params.needed(client), &client.nodes) {
         return true;
     }
@@ -130,6 +127,7 @@ pub(crate) fn acquire_error(
         AcquireFailure::Denied { .. } => Error::Held { resources, waited, holders: Vec::new() },
         AcquireFailure::NoQuorum(failures) => match time_in_quarantine(client, params) {
             Some(ends_in) if any_quarantined(&failures) => {
+                let failures = failures.into_iter().map(|it| adapt_advice(client, it)).collect();
                 Error::Quarantined { resources, ends_in, failures }
             }
             _ => no_quorum(&client.nodes, &params.spec, failures),
@@ -139,4 +137,13 @@ pub(crate) fn acquire_error(
             Error::TooLate { resources, took, validity: params.spec.validity.length() }
         }
     }
+}
+
+/// Keeps the message from suggesting a URL parameter to a handle that has no URLs.
+fn adapt_advice(client: &Client, error: NodeError) -> NodeError {
+    if client.settings.has_urls || !error.failure().is_caused_by(&Cause::LocalQuarantine) {
+        return error;
+    }
+    let detail = Cause::LocalQuarantineWithoutUrl.described_as(error.failure().reason());
+    NodeError::new(&error.node().into(), Failure::with_source(error.kind(), detail))
 }

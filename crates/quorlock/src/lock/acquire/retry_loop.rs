@@ -24,6 +24,11 @@ use crate::runtime::clock::{saturating_add, sleep};
 /// How many round trips the nodes are given to report who holds the lock, even if that exceeds the
 /// caller's wait timeout.
 const REPORT_ROUND_TRIPS: u32 = 2;
+/// How many attempts in a row must find a key without an expiry before the call gives up. A client that
+/// locks with `SETNX` and then `EXPIRE` leaves such a key for a round trip.
+const FOREIGN_KEY_ATTEMPTS: u8 = 10;
+/// The pause between those attempts.
+const FOREIGN_KEY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Alternates between waiting and attempting until the lock is acquired or the wait timeout
 /// expires.
@@ -51,6 +56,7 @@ pub(super) async fn wait_and_retry(
     let caller = describe_call(client, params, started);
     let mut waiter = None;
     let mut has_failed_before = false;
+    let mut foreign_attempts = 0;
     let mut failure = first.unwrap_or(AcquireFailure::UNKNOWN_HOLDER);
     if !failure.is_denied() {
         failure = match Box::pin(attempt_on_new_connections(client, params, failure)).await {
@@ -64,17 +70,36 @@ pub(super) async fn wait_and_retry(
         }
         // The first attempt of a new handle provides the first sample.
         pacing.slot = slot(client.round_trip.average());
-        let timing = pacing.plan(clock.now(), failure.is_denied());
+        let is_foreign = matches!(failure, AcquireFailure::ForeignKey(_));
+        let timing = pacing.plan(clock.now(), failure.is_denied() || is_foreign);
         if timing.is_over {
             drop(waiter);
             return Box::pin(last_try_or_error(client, params, failure, started, timing.latest))
                 .await;
         }
         let poll_at = saturating_add(clock.now(), timing.poll).min(timing.latest);
-        if let Some(error) = check_foreign_key(client, params, &mut failure, poll_at).await {
-            return Err(error);
+        let check_until = if foreign_attempts == 0 {
+            poll_at
+        } else {
+            saturating_add(clock.now(), time_limit).min(timing.latest)
+        };
+        match check_foreign_key(client, params, &mut failure, check_until).await {
+            Some(Error::ForeignKey { failures, .. }) => {
+                failure = AcquireFailure::ForeignKey(failures)
+            }
+            Some(error) => return Err(error),
+            None => {}
         }
-        let free = if let AcquireFailure::Denied { by, .. } = failure {
+        let free = if let AcquireFailure::ForeignKey(_) = failure {
+            foreign_attempts += 1;
+            if foreign_attempts == FOREIGN_KEY_ATTEMPTS {
+                return Err(acquire_error(client, params, failure, Duration::ZERO));
+            }
+            let next = saturating_add(clock.now(), FOREIGN_KEY_PAUSE).min(timing.latest);
+            client.unless_closed(clock.sleep_until(next)).await?;
+            None
+        } else if let AcquireFailure::Denied { by, .. } = failure {
+            foreign_attempts = 0;
             has_failed_before = false;
             let waiter = waiter.get_or_insert_with(|| Waiter::new(&caller));
             wait_for_turn(client, waiter, &timing, by).await?
