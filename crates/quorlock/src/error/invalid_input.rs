@@ -220,7 +220,7 @@ pub enum InvalidInput {
     },
     /// A node is a cluster, and the [`prefix`](crate::Builder::prefix) has no hash tag.
     #[error(
-        "a cluster needs a key prefix with a hash tag, which keeps all locks in one slot: set `prefix` to `{}`",
+        "a cluster needs a key prefix with a hash tag, which keeps all locks in one slot. First stop any clients that lock the same names without it, because they will not see these locks. Then set `prefix` to `{}`",
         with_hash_tag(prefix).escape_debug()
     )]
     NoHashTag {
