@@ -1,15 +1,19 @@
 //! The parts of the public API that are built on top of the lock.
 
 mod blocking;
+mod blocking_exit;
 mod errors;
 mod formatting;
 mod history;
 mod holders;
 mod in_memory;
 mod lease_transfer;
+mod migration;
+mod node_log;
 mod observers;
 mod run;
 mod run_job;
 mod run_once;
 mod scheduled_jobs;
 mod secrets;
+mod several_runtimes;

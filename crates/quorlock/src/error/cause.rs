@@ -4,7 +4,7 @@ use std::error::Error as StdError;
 use std::io;
 use std::sync::Arc;
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "_tls")]
 use tokio_rustls::rustls::{CertificateError, Error as TlsError};
 
 /// The longest command name that is taken from a server's reply.
@@ -52,6 +52,10 @@ pub enum Cause {
     SlowHandshake,
     /// The server replies to requests, but later than the request timeout.
     SlowReplies,
+    /// The runtime that serves the handle's connections is blocked.
+    RuntimeBlocked,
+    /// The runtime that served the handle's connections has shut down.
+    RuntimeEnded,
     /// The server accepts only local connections, because it has no password.
     ProtectedMode,
     /// The server has reached its limit of connections.
@@ -96,6 +100,8 @@ pub enum Cause {
     TooFewWitnesses,
     /// The node is in quarantine, and runs on this host.
     LocalQuarantine,
+    /// Like `LocalQuarantine`, but the handle was built from redis-rs clients instead of URLs.
+    LocalQuarantineWithoutUrl,
     /// The node is in quarantine until its membership record has a new `max_ttl`.
     MaxTtlChanging,
     /// The URL of a single server leads to a sentinel.
@@ -194,7 +200,7 @@ impl Cause {
         if let Some(ServerReply(reply)) = error.downcast_ref() {
             return Self::of_reply(reply);
         }
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "_tls")]
         if let Some(error) = error.downcast_ref::<TlsError>() {
             return Self::of_tls_error(error);
         }
@@ -215,7 +221,7 @@ impl Cause {
         Self::of_error(error.source()?)
     }
 
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     fn of_tls_error(error: &TlsError) -> Option<Self> {
         use CertificateError::{Expired, ExpiredContext, NotValidForName, NotValidForNameContext};
         match error {
@@ -326,7 +332,7 @@ mod tests {
     /// With TLS 1.3, a server rejects the client's certificate only after the handshake, so the
     /// error arrives through the parser for replies.
     #[test]
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "_tls")]
     fn a_tls_error_is_found_inside_an_error_of_the_redis_client() {
         use tokio_rustls::rustls::AlertDescription;
         let certificate = TlsError::InvalidCertificate;

@@ -12,6 +12,9 @@ const PASSWORD_REQUIRED_HINT: &str =
 const WRONG_PASSWORD_HINT: &str =
     "check the username and password in the node's URL or in the client's settings";
 const ACL_HINT: &str = "run `ACL LOG` on this node to see which command or key was rejected, and allow it for quorlock's own user";
+const RUNTIME_HINT: &str = "use `build_with_own_thread` if several runtimes share the handle, or if your code can block every worker";
+/// How many letters identify a reason whose cause is unknown. The rest may name a key or a script.
+const COMPARED_LETTERS: usize = 32;
 
 /// The reason why a request to a node failed. [`NodeError`] adds the name of the node.
 #[derive(Clone, Debug)]
@@ -41,6 +44,12 @@ pub struct NodeError {
 impl NodeError {
     pub(crate) fn new(node: &Arc<str>, failure: Failure) -> Self {
         Self { node: Arc::clone(node), failure }
+    }
+
+    /// Returns the name of the node. Each handle has one allocation for it.
+    #[cfg(feature = "tracing")]
+    pub(crate) fn shared_name(&self) -> &Arc<str> {
+        &self.node
     }
 
     /// Returns the failure without the node's name.
@@ -318,6 +327,23 @@ impl Failure {
         Cause::of_error(self.source.as_deref()?)
     }
 
+    /// Returns whether two failures show the same problem, ignoring the numbers and names that vary
+    /// between requests.
+    pub(crate) fn is_same_problem(&self, other: &Self) -> bool {
+        let letters = |failure: &Self| -> String {
+            failure
+                .reason()
+                .chars()
+                .filter(|it| it.is_alphabetic())
+                .take(COMPARED_LETTERS)
+                .collect()
+        };
+        match (self.cause(), other.cause()) {
+            (None, None) => self.kind == other.kind && letters(self) == letters(other),
+            (cause, other_cause) => cause == other_cause,
+        }
+    }
+
     /// Returns whether the failure has this cause.
     pub fn is_caused_by(&self, cause: &Cause) -> bool {
         self.cause().as_ref() == Some(cause)
@@ -327,6 +353,12 @@ impl Failure {
     pub(crate) fn is_redirection(&self) -> bool {
         self.kind == NodeErrorKind::Misconfigured
             && self.cause().is_some_and(|cause| cause.is_redirection())
+    }
+
+    /// Returns whether the connection is gone, although neither the server nor the network gave a reason.
+    pub(crate) fn is_unexplained_disconnect(&self) -> bool {
+        matches!(self.kind, NodeErrorKind::Down | NodeErrorKind::Disconnected)
+            && self.source.is_none()
     }
 
     /// Returns the kind of failure.
@@ -383,6 +415,7 @@ impl fmt::Display for Failure {
                 "give all clients a `prefix` with a hash tag, such as `{EXAMPLE_PREFIX}`, which \
                  keeps all keys in one slot"
             ),
+            Some(Cause::RuntimeBlocked | Cause::RuntimeEnded) => RUNTIME_HINT,
             Some(cause) if cause.is_denied_by_acl() => ACL_HINT,
             _ => return Ok(()),
         };

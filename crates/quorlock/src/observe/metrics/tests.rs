@@ -174,6 +174,9 @@ fn every_event_updates_its_metrics() {
         "quorlock_node_downs_total b:1/0 1",
         "quorlock_node_evicts a:1/0 1",
         "quorlock_node_evicts b:1/0 0",
+        "quorlock_node_failing a:1/0 0",
+        "quorlock_node_failing b:1/0 0",
+        "quorlock_node_failing c:1/0 1",
         "quorlock_node_failovers_total b:1/0 1",
         "quorlock_node_failures_total b:1/0 no_answer 1",
         "quorlock_node_failures_total c:1/0 down 1",
@@ -217,6 +220,18 @@ fn gauges_track_the_guard_count_and_the_latest_node_state() {
 }
 
 #[test]
+fn a_node_counts_as_failing_until_it_recovers_or_passes_a_check() {
+    let failing = || Event::NodeFailing { error: failure("a", NodeErrorKind::Refused) };
+    let expected = ["quorlock_node_failing a 1", "quorlock_node_failures_total a refused 1"];
+    assert_eq!(changed(&[failing()]), expected);
+    for end in [Event::NodeRecovered { node: node("a") }, Event::NodeVotes { node: node("a") }] {
+        assert_eq!(recorded(&[failing(), end])["quorlock_node_failing a"], "0");
+    }
+    let down = Event::NodeDown { error: failure("a", NodeErrorKind::Down) };
+    assert_eq!(recorded(&[down])["quorlock_node_failing a"], "1");
+}
+
+#[test]
 fn no_label_contains_a_resource_name() {
     let all = recorded(&one_of_each());
     assert!(all.keys().all(|name| !name.contains("secret")), "{all:?}");
@@ -248,4 +263,18 @@ fn the_manual_lists_exactly_the_recorded_metrics_and_their_kinds() {
         assert!(rows.iter().any(|line| line.starts_with(&row)), "no row that begins `{row}`");
     }
     assert_eq!(rows.len(), names.len(), "{rows:#?}");
+}
+
+#[test]
+#[cfg(feature = "metrics-0-25")]
+fn the_recorders_of_both_versions_receive_every_metric() {
+    let exporter = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+    let older = metrics_0_25::with_local_recorder(&exporter, || recorded(&one_of_each()));
+    let page = exporter.handle().render();
+    for series in older.keys() {
+        let name = series.split(' ').next().unwrap();
+        assert!(page.contains(&format!("# HELP {name} ")), "{name} is missing from {page}");
+    }
+    assert_eq!(older["quorlock_owed_releases_total a:1/0"], "7");
+    assert!(page.contains("quorlock_owed_releases_total{node=\"a:1/0\"} 7\n"), "{page}");
 }

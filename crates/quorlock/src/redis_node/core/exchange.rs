@@ -50,11 +50,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::error::NodeErrorKind;
+use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::{Inbox, ReplyTo};
 use crate::quorum::retry::jittered;
-use crate::redis_node::core::eligibility::Step;
+use crate::redis_node::core::eligibility::{Eligibility, Step};
 use crate::redis_node::core::outbox::{EXPIRY_SLACK, MAX_IN_FLIGHT, ReleaseState};
 use crate::redis_node::core::session::{Origin, Session};
 use crate::redis_node::core::{Link, NodeCore, NodeState};
@@ -132,7 +132,42 @@ impl NodeCore {
         let dropped = outbox.trim(self.clock.now());
         drop(state);
         self.report_dropped(dropped);
+        self.observe_unsent(to.request(), &failure);
         to.send(Reply::Failed(failure));
+    }
+
+    /// Reports why a request was not sent, unless the node's other events have given the reason.
+    #[cold]
+    fn observe_unsent(&self, request: &NodeRequest, failure: &Failure) {
+        if !matches!(failure.kind(), NodeErrorKind::Overloaded | NodeErrorKind::Unconfirmed) {
+            return;
+        }
+        let mut state = lock(&self.state);
+        if state.seems_usable()
+            && let Some(change) = state.health.note_failure(request, failure)
+        {
+            drop(state);
+            self.report_health(change);
+        }
+    }
+
+    /// Reports whether these replies show that the node has started or stopped failing.
+    fn observe_replies(&self, arrived: &[(InFlight, Outcome)]) {
+        let now = self.clock.now();
+        let mut state = lock(&self.state);
+        if !state.seems_usable() {
+            return;
+        }
+        let mut changes = Vec::new();
+        for (sent, outcome) in arrived {
+            if let Outcome::Reply(reply) = outcome {
+                changes.extend(state.health.note_reply(sent.to.request(), reply, now));
+            }
+        }
+        drop(state);
+        for change in changes {
+            self.report_health(change);
+        }
     }
 
     /// Queues the `pending` releases on a `session` that is new or was silent, ahead of any other
@@ -178,7 +213,7 @@ impl NodeCore {
     /// The first pass updates the node's state for all replies, so the mutex is locked only once.
     /// The second pass runs without the mutex and wakes the callers.
     pub(crate) fn receive(&self, origin: &Origin, arrived: &mut Vec<(InFlight, Outcome)>) {
-        let mut has_outbox_shrunk = false;
+        let mut has_release_reply = false;
         let mut dropped = 0;
         let mut state = lock(&self.state);
         if let Some(session) = state.link.session(origin) {
@@ -199,7 +234,7 @@ impl NodeCore {
                 (Outcome::Reply(reply), Some(number)) => {
                     let next =
                         self.on_release_reply(&mut state, origin, number, sent.to.request(), reply);
-                    has_outbox_shrunk |= next != ReleaseState::Pending;
+                    has_release_reply = true;
                     dropped += usize::from(next == ReleaseState::Dropped);
                 }
                 (Outcome::FormRefused, _) => state.note_refused_form(origin, sent.form),
@@ -207,10 +242,13 @@ impl NodeCore {
             }
         }
         drop(state);
-        if has_outbox_shrunk {
-            self.confirmed.notify_waiters();
+        if has_release_reply {
+            self.release_answered.notify_waiters();
         }
         self.report_dropped(dropped);
+        if self.events.has_observer() {
+            self.observe_replies(arrived);
+        }
         for (sent, outcome) in arrived.drain(..) {
             self.respond(origin, sent, outcome);
         }
@@ -295,6 +333,19 @@ impl NodeCore {
         }
     }
 
+    /// Returns whether requests are not being sent, because the connection task is not being polled.
+    pub(crate) fn is_task_stalled(&self) -> bool {
+        let now = self.clock.now();
+        let is_overdue = |unsent: &InFlight| {
+            let request = unsent.to.request();
+            // A request that is being resent was queued later than it was made.
+            unsent.release.is_none()
+                && now.saturating_duration_since(request.asked) >= request.time_limit / 2
+        };
+        let state = lock(&self.state);
+        state.session().is_some_and(|it| it.connection.pipeline.is_driver_stalled(is_overdue))
+    }
+
     /// Returns the number of releases that the node has not confirmed, and whose keys may exist.
     pub(crate) fn pending_releases(&self) -> usize {
         lock(&self.state).outbox.count(self.clock.now())
@@ -304,13 +355,36 @@ impl NodeCore {
     /// (assuming that the node is not frozen).
     pub(crate) async fn drained(&self) {
         loop {
-            let confirmed = self.confirmed.notified();
+            let answered = self.release_answered.notified();
             let now = self.clock.now();
             let Some(expiry) = lock(&self.state).outbox.newest_expiry(now) else { return };
             tokio::select! {
                 biased;
-                () = confirmed => {}
+                () = answered => {}
                 () = self.clock.sleep_until(expiry) => {}
+            }
+        }
+    }
+
+    /// See [`Node::releases_answered`](crate::quorum::node::Node::releases_answered).
+    #[cfg(feature = "blocking")]
+    pub(crate) fn releases_answered(self: Arc<Self>) -> impl Future<Output = bool> {
+        let end = lock(&self.state).outbox.next_number();
+        async move {
+            loop {
+                let answered = self.release_answered.notified();
+                let link_changed = self.link_changed.notified();
+                if lock(&self.state).outbox.is_answered_before(end) {
+                    return true;
+                }
+                if !self.connected().await {
+                    return false;
+                }
+                tokio::select! {
+                    biased;
+                    () = answered => {}
+                    () = link_changed => {}
+                }
             }
         }
     }
@@ -322,6 +396,11 @@ impl NodeCore {
 }
 
 impl NodeState {
+    /// Returns whether the node is connected, and its latest check has not refused it.
+    fn seems_usable(&self) -> bool {
+        self.session().is_some_and(|it| !matches!(it.check.eligibility, Eligibility::Refused(_)))
+    }
+
     /// Updates the node's state from the reply to a request that is not a release.
     ///
     /// A success proves that this handle has the ACL permissions that locks need. A granted acquire

@@ -14,6 +14,7 @@ pub(crate) mod checks;
 pub(crate) mod connection;
 pub(crate) mod eligibility;
 pub(crate) mod exchange;
+mod health;
 pub(crate) mod last_server;
 mod link;
 mod liveness;
@@ -30,11 +31,12 @@ use tokio::sync::Notify;
 
 use self::connection::Identity;
 use self::eligibility::Step;
+use self::health::{Health, HealthChange};
 use self::last_server::LastServer;
 use self::outbox::Outbox;
 use self::peers::Takeover;
 use self::session::Session;
-use crate::error::Failure;
+use crate::error::{Failure, NodeError};
 use crate::observe::{Event, EventSink};
 use crate::quorum::message::NodeRequest;
 use crate::quorum::node::{OnDataLoss, ReplyTo, Urgency};
@@ -63,8 +65,8 @@ pub(crate) struct NodeCore {
     doubted: Notify,
     /// Notified when reconnecting becomes urgent, or more urgent.
     urged: Notify,
-    /// Notified when a pending release is confirmed or dropped.
-    confirmed: Notify,
+    /// Notified when the node has replied to a pending release.
+    release_answered: Notify,
     /// Notified when a resend is scheduled ahead of all other resends.
     earlier_resend: Notify,
     /// A callback that renews all held locks immediately.
@@ -92,7 +94,7 @@ impl NodeCore {
             recovered: Arc::default(),
             doubted: Notify::new(),
             urged: Notify::new(),
-            confirmed: Notify::new(),
+            release_answered: Notify::new(),
             earlier_resend: Notify::new(),
             on_data_loss: OnceLock::new(),
         }
@@ -121,6 +123,15 @@ impl NodeCore {
         }
     }
 
+    fn report_health(&self, change: HealthChange) {
+        self.events.emit(|| match change {
+            HealthChange::Failing(failure) => {
+                Event::NodeFailing { error: NodeError::new(&self.name, failure) }
+            }
+            HealthChange::Recovered => Event::NodeRecovered { node: Arc::clone(&self.name) },
+        });
+    }
+
     fn renew_held_locks(&self) {
         if let Some(on_data_loss) = self.on_data_loss.get() {
             on_data_loss();
@@ -140,6 +151,7 @@ struct NodeState {
     /// Set when a renewal fails; see `connect/attempts.rs`.
     urgency: Option<Urgency>,
     outbox: Outbox,
+    health: Health,
     /// The furthest step that has ever succeeded on this node: login, node check or lock request.
     furthest_step: Step,
     /// The number of connections established so far.

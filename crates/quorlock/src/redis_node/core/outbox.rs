@@ -55,6 +55,8 @@ struct PendingRelease {
     was_rejected: bool,
     /// Whether the release was due while the node was down, and has not been sent since.
     is_unsent: bool,
+    /// Whether the node has confirmed this release, which is only kept to be repeated.
+    was_confirmed: bool,
 }
 
 impl PendingRelease {
@@ -102,8 +104,21 @@ impl Outbox {
             since,
             was_rejected: false,
             is_unsent: false,
+            was_confirmed: false,
         });
         number
+    }
+
+    #[cfg(feature = "blocking")]
+    pub(crate) fn next_number(&self) -> u64 {
+        self.next_number
+    }
+
+    /// Returns whether the node has replied at least once to every release with a lower number.
+    #[cfg(feature = "blocking")]
+    pub(crate) fn is_answered_before(&self, number: u64) -> bool {
+        let mut earlier = self.pending.iter().rev().filter(|pending| pending.number < number);
+        earlier.all(|pending| pending.was_rejected || pending.was_confirmed)
     }
 
     fn position(&self, number: u64) -> Option<usize> {
@@ -137,6 +152,7 @@ impl Outbox {
             self.remove(number);
             return ReleaseState::Dropped;
         }
+        pending.was_confirmed = true;
         pending.since = saturating_add(now, pending.release.request().ttl);
         ReleaseState::Pending
     }

@@ -10,7 +10,7 @@ pub(crate) mod decoder;
 use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
@@ -38,6 +38,8 @@ pub(crate) struct Pipeline<R> {
     /// Wakes the driver.
     driver: AtomicWaker,
     command_replies: AtomicU64,
+    /// Whether the stream did not accept the latest write.
+    is_congested: AtomicBool,
 }
 
 impl<R: Batchable> Pipeline<R> {
@@ -96,6 +98,11 @@ impl<R: Batchable> Pipeline<R> {
         self.command_replies.load(Ordering::Relaxed)
     }
 
+    /// Returns whether an overdue request is still queued only because the driver has not run.
+    pub(crate) fn is_driver_stalled(&self, is_overdue: impl Fn(&R) -> bool) -> bool {
+        !self.is_congested.load(Ordering::Relaxed) && lock(&self.queue).requests().any(is_overdue)
+    }
+
     /// Closes the current batch of releases, so that everything queued so far is sent before
     /// anything that is queued later.
     pub(crate) fn close_batch(&self) {
@@ -149,6 +156,7 @@ impl<R: Batchable> Driver<R> {
             queue,
             driver: AtomicWaker::new(),
             command_replies: AtomicU64::new(0),
+            is_congested: AtomicBool::new(false),
         });
         let driver = Self {
             wire,
@@ -301,7 +309,10 @@ impl<R: Batchable> Driver<R> {
     /// Writes as much of the queued data as the stream accepts.
     fn write(&mut self, cx: &mut Context<'_>) {
         while !self.is_write_closed && (self.sent < self.sending.len() || self.take_queued()) {
-            match Pin::new(&mut self.wire).poll_write(cx, &self.sending[self.sent..]) {
+            let result = Pin::new(&mut self.wire).poll_write(cx, &self.sending[self.sent..]);
+            let is_congested = !matches!(result, Poll::Ready(Ok(1..)));
+            self.pipeline.is_congested.store(is_congested, Ordering::Relaxed);
+            match result {
                 Poll::Pending => return,
                 Poll::Ready(Ok(0) | Err(_)) => self.is_write_closed = true,
                 Poll::Ready(Ok(written)) => {
