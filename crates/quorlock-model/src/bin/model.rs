@@ -21,7 +21,7 @@ Usage:
 
 The exit status is 0 if every variant gives the expected result, and 1 otherwise.
 
-The search is limited to 5 nodes, 3 attempts, a TTL of 9 ticks, 2 renewals per
+The search is limited to 5 nodes, 3 attempts, a TTL of 6 ticks, 2 renewals per
 lease and 3 faults. A Sentinel group or cluster has at most 3 witnesses and 2
 failovers. See crates/quorlock-model/README.md for the properties and results.";
 
