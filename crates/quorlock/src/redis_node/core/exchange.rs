@@ -398,7 +398,8 @@ impl NodeCore {
 impl NodeState {
     /// Returns whether the node is connected, and its latest check has not refused it.
     fn seems_usable(&self) -> bool {
-        self.session().is_some_and(|it| !matches!(it.check.eligibility, Eligibility::Refused(_)))
+        let Some(session) = self.session() else { return false };
+        session.silence.is_none() && !matches!(session.check.eligibility, Eligibility::Refused(_))
     }
 
     /// Updates the node's state from the reply to a request that is not a release.

@@ -121,6 +121,7 @@ impl NodeCore {
         let mut state = lock(&self.state);
         let failure = state.furthest_step.classify(Step::Login, failure);
         let was_reported_down = state.is_reported_down();
+        let has_new_reason = state.link.failure().is_some_and(|it| !it.is_same_problem(&failure));
         let old = store(&mut state, failure.clone());
         state.reconnects = reconnects && !was_reported_down;
         let early_acquires = std::mem::take(&mut state.early_acquires);
@@ -135,7 +136,7 @@ impl NodeCore {
         drop(old);
         if !reconnects && !was_reported_down {
             self.events.emit(|| Event::NodeDown { error: NodeError::new(&self.name, failure) });
-        } else if !reconnects && matches!(&old, Link::Down(old) if !old.is_same_problem(&failure)) {
+        } else if !reconnects && has_new_reason {
             self.events.emit(|| Event::NodeFailing { error: NodeError::new(&self.name, failure) });
         }
     }
