@@ -468,7 +468,7 @@ fn client(nodes: &[EmbeddedNode], net: &PipeNet) -> Builder {
 #[tokio::test(start_paused = true)]
 async fn g1_a_server_that_confirms_a_subscription_without_a_push_message_is_used_with_resp2() {
     let (nodes, _net, builder) = pipes(1);
-    nodes[0].override_reply("subscribe", Reply::Array(Vec::new()));
+    nodes[0].override_reply("subscribe", Reply::Status("OK".to_owned()));
     let redlock = builder.build().unwrap();
     redlock.lock("r").await.unwrap().release().await.unwrap();
     let hellos = nodes[0].log().iter().filter(|line| line.starts_with("HELLO")).count();
