@@ -82,7 +82,7 @@ impl World {
 
     /// Returns the shortest TTL that any client may use.
     pub fn shortest_ttl(&self) -> u8 {
-        self.mixed_ttls.iter().copied().flatten().copied().min().unwrap_or(self.max_ttl())
+        self.mixed_ttls.iter().copied().flatten().copied().min().unwrap_or_else(|| self.max_ttl())
     }
 
     /// Returns `max_ttl`, which is the length of a quarantine.

@@ -21,7 +21,7 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 67] = [
+const COMMON: [&str; 68] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
