@@ -234,7 +234,8 @@ pub(crate) fn slow_witnesses(node: &Node, facts: &Facts) -> Option<Problem> {
              request timeout of {:?}.",
             facts.request_timeout
         );
-        let fix = "raise `time_limit` (at most a third of any client's `ttl`; see A6 in docs/guarantees.md)";
+        let fix = "raise `time_limit`, to at most a third of\n\
+                   the shortest `ttl` of any client (A6 in docs/guarantees.md)";
         Problem::new("witness-slow", Severity::Warning, what, why, fix)
             .with_detail(format!("{}ms for a majority", latency.as_millis()))
     })

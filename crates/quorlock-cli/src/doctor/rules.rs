@@ -283,7 +283,8 @@ fn slow(node: &Node, facts: &Facts) -> Option<Problem> {
             facts.request_timeout
         );
         let fix = "run SLOWLOG GET to check for slow commands\n\
-                   if the node is far away, raise `time_limit` (at most a third of any client's `ttl`; see A6 in docs/guarantees.md)";
+                   if the node is far away, raise `time_limit`, to at most a third of\n\
+                   the shortest `ttl` of any client (A6 in docs/guarantees.md)";
         let problem = Problem::new("slow", Severity::Warning, "replies slowly", why, fix);
         let latency = Duration::from_millis(latency.as_millis().try_into().unwrap_or(u64::MAX));
         problem.with_detail(format!("{latency:?} per round trip"))
