@@ -35,8 +35,20 @@ async fn every_outcome_of_a_job_is_recorded() {
     assert_eq!(request().run_job("1", work).await.unwrap(), JobOutcome::Succeeded(()));
     assert_eq!(request().run_job("1", hangs()).await.unwrap(), JobOutcome::AlreadyDone);
     let expected =
-        [Ending::Failed(None), Ending::LockLost, Ending::Failed(None), Ending::Succeeded(None)];
+        [Ending::Failed(None), Ending::TimedOut, Ending::Failed(None), Ending::Succeeded(None)];
     assert_eq!(endings(&redlock).await, expected.map(Some));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_lock_is_not_recorded_as_a_timeout() {
+    let (nodes, _net, builder) = pipes(1);
+    let redlock = builder.build().unwrap();
+    let work = async {
+        nodes[0].run(&["SET", "a", "other"]);
+        pending::<Result<(), ()>>().await
+    };
+    redlock.lock("a").with_history().run_job("1", work).await.unwrap_err();
+    assert_eq!(endings(&redlock).await, [Some(Ending::LockLost)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

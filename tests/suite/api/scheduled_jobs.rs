@@ -181,7 +181,9 @@ async fn forgetting_a_job_deletes_its_history_but_not_its_successes() {
     let redlock = builder.build().unwrap();
     let job = redlock.lock("a").with_history().run_job("1", async { Ok::<_, ()>(()) });
     job.await.unwrap().into_result().unwrap();
+    nodes[0].run(&["SET", KEY, "1"]);
     assert!(redlock.forget_job("a").await.unwrap());
+    assert!(!nodes[0].keys().iter().any(|key| key == KEY));
     assert!(!redlock.forget_job("a").await.unwrap());
     assert!(redlock.history().names().await.value.is_empty());
     assert_eq!(redlock.successes("a", ["1"]).await.unwrap().len(), 1);

@@ -25,8 +25,8 @@ pub enum MissCause {
     /// The replica was not waiting for the run, because it was still working on an earlier one, was
     /// paused, or had its clock set forward.
     NotWaiting,
-    /// The run was attempted before this replica started, and is too old for it to
-    /// [resume](crate::ScheduledJob::catch_up), or is not part of its schedule.
+    /// The run was due before this replica started, and is too old for it to
+    /// [catch up on](crate::ScheduledJob::catch_up), or is not part of its schedule.
     Abandoned,
     /// The replicas have used up the run's [`max_attempts`](crate::ScheduledJob::max_attempts).
     MaxAttempts,
@@ -39,7 +39,7 @@ impl fmt::Display for MissCause {
             Self::Error(error) => write!(f, "{error}"),
             Self::Failed => f.write_str("the work failed"),
             Self::Abandoned => {
-                f.write_str("the job was left unfinished before this replica started")
+                f.write_str("the job was left unfinished before this replica started; `catch_up` sets how late the most recent run may still start")
             }
             Self::MaxAttempts => f.write_str("the work did not succeed within `max_attempts`"),
             Self::NotWaiting => {

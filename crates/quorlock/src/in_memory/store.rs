@@ -497,7 +497,7 @@ impl Node for MemoryNode {
         if !self.status().may_grant() {
             return Err(NodeErrorKind::Down.into());
         }
-        Ok(Arc::new(NoHistory))
+        Ok(Arc::new(NoHistory(Arc::clone(&self.store))))
     }
 
     fn is_settled(&self) -> bool {
@@ -569,7 +569,7 @@ impl fmt::Debug for MemoryNode {
 }
 
 /// A history that discards every attempt, because only the CLI could read it.
-struct NoHistory;
+struct NoHistory(Arc<Store>);
 
 impl HistoryStore for NoHistory {
     fn write(self: Arc<Self>, _: &WriteEntry<'_>) -> PendingReply<()> {
@@ -584,7 +584,8 @@ impl HistoryStore for NoHistory {
         Box::pin(ready(Ok(Vec::new())))
     }
 
-    fn forget(self: Arc<Self>, _: &JobKeys<'_>) -> PendingReply<bool> {
+    fn forget(self: Arc<Self>, _: &JobKeys<'_>, latest_run_key: &str) -> PendingReply<bool> {
+        lock(&self.0.state).records.remove(&Name::from(latest_run_key.to_owned()));
         Box::pin(ready(Ok(false)))
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::error::Error;
+use crate::error::{Error, LostReason};
 use crate::handle::Redlock;
 use crate::handle::options::RequestOptions;
 use crate::handle::request::{LockRequest, TryLockRequest};
@@ -164,7 +164,7 @@ impl Running {
         guard: &Guard,
         work: F,
     ) -> Result<F::Output, Error> {
-        guard.run(work).await.inspect_err(|_| self.report(Ending::LockLost))
+        guard.run(work).await.inspect_err(|error| self.report_loss(error))
     }
 
     /// Writes a completion record if the job succeeded, and then releases the lock.
@@ -184,7 +184,7 @@ impl Running {
         }
         // If the lock expired while the job blocked this thread, another client may already be
         // running the job.
-        guard.check_valid().inspect_err(|_| self.report(Ending::LockLost))?;
+        guard.check_valid().inspect_err(|error| self.report_loss(error))?;
         self.report(Ending::Succeeded(None));
         tokio::select! {
             biased;
@@ -196,6 +196,13 @@ impl Running {
         }
         let _ = guard.release().await;
         Ok(outcome)
+    }
+
+    fn report_loss(&mut self, error: &Error) {
+        self.report(match error {
+            Error::Lost { reason: LostReason::MaxHold, .. } => Ending::TimedOut,
+            _ => Ending::LockLost,
+        });
     }
 
     /// Emits the job's outcome and adds it to the history, unless that has been done already.

@@ -133,6 +133,10 @@ pub(crate) fn completion_record_key(lock: &Keys, label: &str) -> Result<Keys, In
     record_key(lock, label)
 }
 
+/// Takes the place of the run ID in the key of a scheduled job's latest run. No run ID ends with a
+/// space. The key shares the prefix of completion records, because an existing ACL may allow no other.
+pub(super) const LATEST_RUN_SUFFIX: &str = "latest ";
+
 /// Like [`completion_record_key`], but does not validate `label`.
 pub(super) fn record_key(lock: &Keys, label: &str) -> Result<Keys, InvalidInput> {
     match lock.as_slice() {

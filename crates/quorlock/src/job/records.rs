@@ -77,6 +77,7 @@ impl Redlock {
     ///
     /// This is what `quorlock history --forget` does. Stop the job on every replica first, because
     /// its next attempt would add it again. Completion records are kept, so no run is repeated.
+    /// If the job is added again, it does not report the runs in between as missed.
     ///
     /// # Errors
     ///

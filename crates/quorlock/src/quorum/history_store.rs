@@ -22,8 +22,8 @@ pub(crate) trait HistoryStore: Send + Sync {
     /// Returns up to `limit` of the names in the job index at `index_key`.
     fn names(self: Arc<Self>, index_key: &str, limit: usize) -> PendingReply<Vec<String>>;
 
-    /// Deletes a job's history, and returns whether the node had one.
-    fn forget(self: Arc<Self>, job: &JobKeys<'_>) -> PendingReply<bool>;
+    /// Deletes a job's history and the record of its latest run. Returns whether the node had a history.
+    fn forget(self: Arc<Self>, job: &JobKeys<'_>, latest_run_key: &str) -> PendingReply<bool>;
 }
 
 /// A job, and the keys under which it is stored.

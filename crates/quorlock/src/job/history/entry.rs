@@ -56,7 +56,7 @@ pub enum Ending {
     Killed(i32),
     /// The command could not be started, which was reported with this exit status.
     NotStarted(u8),
-    /// The command was terminated because it had held the lock for too long.
+    /// The work was stopped because it had held the lock for too long.
     TimedOut,
     /// The lock was lost before the attempt finished.
     LockLost,

@@ -16,12 +16,12 @@ use self::entry::{Attempt, Ending, Plan};
 use self::merge::{Attempts, RESERVED_ATTEMPTS, merge};
 use crate::error::invalid_input::InvalidInput;
 use crate::error::{Cause, NodeError, NodeErrorKind};
-use crate::job::completion::RECORD_TTL;
+use crate::job::completion::{LATEST_RUN_SUFFIX, RECORD_TTL};
 use crate::lock::client::Client;
 use crate::quorum::Gathered;
 use crate::quorum::history_store::{HistoryStore, JobKeys, PendingReply, ReadEntries, WriteEntry};
 use crate::quorum::verdict::Verdict;
-use crate::resources::{HISTORY_PREFIX, JOB_INDEX_PREFIX, Keys};
+use crate::resources::{COMPLETION_RECORD_PREFIX, HISTORY_PREFIX, JOB_INDEX_PREFIX, Keys};
 use crate::runtime::clock::saturating_add;
 
 /// The number of attempts that a node keeps for each job.
@@ -128,11 +128,14 @@ impl History {
         merged
     }
 
-    /// Deletes the history of a job, and returns whether any node had one. The handle must be
-    /// connected.
+    /// Deletes the history of a job and the record of its latest run, and returns whether any node
+    /// had a history. The handle must be connected.
     pub async fn forget(&self, name: &str) -> Replies<bool> {
         let job = self.job_keys(name);
-        let replies = self.send(|store| store.forget(&job));
+        let prefix = &self.client.settings.prefix;
+        let latest_run_key =
+            format!("{COMPLETION_RECORD_PREFIX}{prefix}{name} {LATEST_RUN_SUFFIX}");
+        let replies = self.send(|store| store.forget(&job, &latest_run_key));
         let replies = collect(Arc::clone(&self.client), replies).await;
         replies.map(|all| all.iter().any(|(_, was_known)| *was_known))
     }

@@ -1,7 +1,7 @@
 //! The record in which the replicas of a job share the state of its latest attempted run.
 //!
-//! The holder of the lock writes it at the start and at the end of each attempt. It has the form and
-//! the lifetime of a completion record, with these notes:
+//! The holder of the lock writes it at the start and at the end of each attempt, and after it has
+//! reported a miss. It has the form and the lifetime of a completion record, with these notes:
 //!
 //! | Note | Value |
 //! |---|---|
@@ -9,10 +9,12 @@
 //! | `attempts` | The number of attempts at that run |
 //! | `deaths` | How many of them in a row have not ended, including one that is still running |
 //! | `success` | The latest run that has succeeded, if any, in the same form as `run` |
+//! | `reported` | The due time up to which missed runs have been reported since the last attempt, if any |
 //!
 //! The record is advisory. A job runs if it is missing or unusable, and only a completion record proves
 //! a success.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,17 +23,15 @@ use jiff::civil::Date;
 
 use crate::error::invalid_input::InvalidInput;
 use crate::error::{Cause, NodeError};
-use crate::job::completion::{Success, connect_for_lookup, header, lookup, record_key, send};
+use crate::job::completion::{
+    LATEST_RUN_SUFFIX, Success, connect_for_lookup, header, lookup, record_key, send,
+};
 use crate::job::schedule::clock_check::MAX_DIFFERENCE;
-use crate::job::schedule::runs::Run;
+use crate::job::schedule::runs::{Run, Schedule};
 use crate::quorum::Nodes;
 use crate::quorum::message::Verb;
 use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
-
-/// Takes the place of the run ID in the key. No run ID ends with a space. The key shares the prefix of
-/// completion records, because an existing ACL may allow no other.
-const KEY_SUFFIX: &str = "latest ";
 
 /// The contents of the record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +40,7 @@ pub(super) struct LatestRun {
     pub(super) attempts: u32,
     pub(super) deaths: u32,
     pub(super) success: Option<Run>,
+    reported: Option<Timestamp>,
 }
 
 impl LatestRun {
@@ -54,6 +55,7 @@ impl LatestRun {
                 attempts: 0,
                 deaths: 0,
                 success: stored.and_then(|it| it.success),
+                reported: None,
             },
         }
     }
@@ -68,7 +70,33 @@ impl LatestRun {
         known.filter(|other| other.at >= run.at && other.id != run.id)
     }
 
+    pub(super) fn is_of(&self, schedule: &Schedule) -> bool {
+        schedule.has_consecutive_runs(self.run.at.as_second(), self.run.next.as_second())
+    }
+
+    /// Returns the due times that a new replica with this `schedule` need not report again.
+    pub(super) fn reported_runs(&self, schedule: &Schedule) -> Option<RangeInclusive<Timestamp>> {
+        let last = self.reported?;
+        Some(self.run.at..=if self.is_of(schedule) { last } else { self.run.at })
+    }
+
+    /// Notes that a replica with this `schedule` has reported the runs that were due at these times.
+    /// Returns `None` if that does not change the record.
+    pub(super) fn with_report(
+        self,
+        due: &RangeInclusive<Timestamp>,
+        schedule: &Schedule,
+    ) -> Option<Self> {
+        let reported = if self.is_of(schedule) {
+            Some(*due.end()).filter(|last| *last >= self.run.at)
+        } else {
+            Some(self.run.at).filter(|at| due.contains(at))
+        };
+        (reported > self.reported).then_some(Self { reported, ..self })
+    }
+
     pub(super) fn start_attempt(&mut self) {
+        self.reported = None;
         self.attempts = self.attempts.saturating_add(1);
         self.deaths = self.deaths.saturating_add(1);
     }
@@ -87,6 +115,7 @@ impl LatestRun {
             ("deaths", self.deaths.to_string()),
         ];
         notes.extend(self.success.as_ref().map(|run| ("success", format_run(run))));
+        notes.extend(self.reported.map(|due| ("reported", due.as_second().to_string())));
         header(Some(self.run.record_ttl(now)), &notes)
     }
 
@@ -101,13 +130,14 @@ impl LatestRun {
             attempts: notes.get("attempts")?.parse().ok()?,
             deaths: notes.get("deaths")?.parse().ok()?,
             success: notes.get("success").and_then(|run| parse_run(run, now)),
+            reported: notes.get("reported").and_then(|due| parse_due_time(due, now)),
         })
     }
 
     /// Picks the most advanced of the nodes' copies. A node that was down may have an older one.
     fn newest(copies: &[Arc<String>], now: Timestamp) -> Option<Self> {
         let copies = copies.iter().filter_map(|copy| Self::parse(copy, now));
-        copies.max_by_key(|it| (it.run.at, it.attempts, it.deaths == 0))
+        copies.max_by_key(|it| (it.run.at, it.attempts, it.deaths == 0, it.reported))
     }
 }
 
@@ -116,15 +146,27 @@ fn format_run(run: &Run) -> String {
 }
 
 fn parse_run(text: &str, now: Timestamp) -> Option<Run> {
-    let time = |seconds: &str| Timestamp::from_second(seconds.parse().ok()?).ok();
     let (id, times) = text.split_once(',')?;
     let (at, next) = times.split_once(',')?;
-    let run = Run { id: id.to_owned(), at: time(at)?, next: time(next)?, daily_time: None };
+    let run = Run {
+        id: id.to_owned(),
+        at: parse_due_time(at, now)?,
+        next: parse_time(next)?,
+        daily_time: None,
+    };
     let is_date = id.parse::<Date>().is_ok_and(|date| date.to_string() == id);
     let has_valid_id = is_date || id == run.at.to_string();
-    // The writer's clock may be slightly ahead.
-    let is_due = run.at <= now.checked_add(MAX_DIFFERENCE).ok()?;
-    (has_valid_id && is_due).then_some(run)
+    has_valid_id.then_some(run)
+}
+
+fn parse_time(seconds: &str) -> Option<Timestamp> {
+    Timestamp::from_second(seconds.parse().ok()?).ok()
+}
+
+/// Rejects a future time, but allows for a writer whose clock is slightly ahead.
+fn parse_due_time(seconds: &str, now: Timestamp) -> Option<Timestamp> {
+    let limit = now.checked_add(MAX_DIFFERENCE).ok()?;
+    parse_time(seconds).filter(|due| *due <= limit)
 }
 
 /// Returns whether the key is damaged or forbidden, so that a retry would not help.
@@ -144,7 +186,7 @@ pub(super) struct LatestRunStore {
 
 impl LatestRunStore {
     pub(super) fn new(nodes: &Arc<Nodes>, spec: &LockSpec) -> Result<Self, InvalidInput> {
-        let key = record_key(&spec.keys, KEY_SUFFIX)?;
+        let key = record_key(&spec.keys, LATEST_RUN_SUFFIX)?;
         Ok(Self { nodes: Arc::clone(nodes), key, time_limit: spec.time_limit })
     }
 
@@ -202,6 +244,16 @@ mod tests {
         }
         let is_read = |time: &str| LatestRun::parse(RECORD, time.parse().unwrap()).is_some();
         assert_eq!(["2027-02-01T01:54:59Z", "2027-02-01T01:55:00Z"].map(is_read), [false, true]);
+    }
+
+    #[test]
+    fn a_report_is_kept_unless_it_is_damaged_or_in_the_future() {
+        for (due, is_kept) in [("1801447200", true), ("1801450800", false), ("x", false)] {
+            let noted = format!("{RECORD};reported={due}");
+            let copies = [&noted, RECORD].map(|it| Arc::new(it.to_owned()));
+            let newest = LatestRun::newest(&copies, now()).unwrap();
+            assert_eq!(newest.format(now()), if is_kept { &noted } else { RECORD });
+        }
     }
 
     #[test]

@@ -138,7 +138,8 @@ impl Schedule {
     }
 }
 
-fn due_of(record: &Success) -> Option<Timestamp> {
+/// Returns when the run of `record` was due, if it is a daily run.
+pub(super) fn due_of(record: &Success) -> Option<Timestamp> {
     record.notes.get(DUE_NOTE)?.parse().ok()
 }
 

@@ -3,6 +3,7 @@
 //! `standby.rs` makes the decisions, and this file does the I/O. Every request is covered by a permit of
 //! the handle's throttle. No permit is requested while the lock is held, or kept during work or a delay.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -15,12 +16,13 @@ use crate::error::invalid_input::InvalidInput;
 use crate::error::{Error, MissCause};
 use crate::handle::Redlock;
 use crate::handle::options::RequestOptions;
+use crate::handle::request::TryLockRequest;
 use crate::holders::Holder;
 use crate::job::attempt::{RunRequest, Running, Skip};
 use crate::job::claim::{Claim, JobKind, Policy, Stage, Steps, claim};
 use crate::job::schedule::clock_check;
 use crate::job::schedule::latest_run::{LatestRun, LatestRunStore};
-use crate::job::schedule::record::Completion;
+use crate::job::schedule::record::{Completion, due_of};
 use crate::job::schedule::runs::{Run, Schedule};
 use crate::job::schedule::standby::{MIN_ERROR_DELAY, Now, Standby, between, to_system_time};
 use crate::job::schedule::syntax::{Expression, named_zone};
@@ -135,8 +137,11 @@ impl Replica {
             // These futures are boxed to keep a waiting job small.
             if recheck.is_some() {
                 let _starting = start_permit(&client).await?;
-                let checked = Box::pin(self.check_earlier_replicas(&run)).await;
-                self.standby.note_check(self.now());
+                let checked = Box::pin(self.check_shared_record(&run)).await;
+                // A report is shared without delay, because the next replica may be about to start.
+                if !matches!(checked, Err(Error::Missed { .. })) {
+                    self.standby.note_check(self.now());
+                }
                 checked?;
             }
             if delay.is_zero()
@@ -147,8 +152,10 @@ impl Replica {
         }
     }
 
-    /// Finds out which run earlier replicas have left unfinished, and reports it if it is out of reach.
-    async fn check_earlier_replicas(&mut self, run: &Run) -> Result<(), Error> {
+    /// Finds out which runs earlier replicas have left, and reports those that are out of reach.
+    ///
+    /// A report is shared only by a later call, when the application has received it.
+    async fn check_shared_record(&mut self, run: &Run) -> Result<(), Error> {
         if !self.standby.has_read_latest_run {
             // Nothing is known to be due, so a failure is not reported. The check is repeated.
             let Ok(latest) = self.store.read(self.now().wall).await else { return Ok(()) };
@@ -162,7 +169,28 @@ impl Replica {
             clock_check::check(&self.redlock.client).await?;
             self.report_earlier_runs(run).await?;
         }
+        if let Some(due) = self.standby.report_to_share(run, self.now())
+            && self.share_report(&due).await.is_some()
+        {
+            self.standby.unshared_report = None;
+        }
         Ok(())
+    }
+
+    /// Notes a report in the shared record, so that later replicas do not repeat it. Returns `None`
+    /// if the record or the lock is unavailable.
+    async fn share_report(&self, due: &RangeInclusive<Timestamp>) -> Option<()> {
+        let updated = |stored: Option<LatestRun>| stored?.with_report(due, &self.schedule);
+        if updated(self.store.read(self.now().wall).await.ok()?).is_none() {
+            return Some(());
+        }
+        let guard = TryLockRequest::new(self.options.clone()).await.ok()??;
+        if let Some(latest) = updated(self.store.read(self.now().wall).await.ok()?) {
+            guard.check_valid().ok()?;
+            // If the write fails, the next replica repeats the report.
+            let _ = self.store.write(&latest, guard.valid_for(), self.now().wall).await;
+        }
+        Some(())
     }
 
     /// Claims `run`. Returns `None` if it has succeeded, has been superseded, or must wait.
@@ -222,6 +250,9 @@ impl Replica {
         let latest = LatestRun::of(run, stored);
         if self.standby.is_exhausted(&latest) {
             self.standby.settle(run);
+            if self.standby.was_reported(run) {
+                return Ok(None);
+            }
             return Err(self.missed(run, run, 1, MissCause::MaxAttempts));
         }
         Ok((!self.standby.backs_off(&latest, now)).then_some(latest))
@@ -263,9 +294,15 @@ impl Replica {
             Completion::Done(record) => (record, None),
             Completion::OtherTime(record, reason) => (record, Some(reason)),
         };
-        if self.reports_other_schedules && self.schedule.is_of_other_schedule(run, &record) {
-            other_time
-                .get_or_insert_with(|| format!("with a different schedule. {SHARING_ADVICE}"));
+        if self.reports_other_schedules && other_time.is_none() {
+            if let Some(due) = due_of(&record).filter(|due| *due != run.at) {
+                other_time = Some(format!(
+                    "that success was for the run at {due}, not {}. Use the same time zone wherever the job runs",
+                    run.at
+                ));
+            } else if self.schedule.is_of_other_schedule(run, &record) {
+                other_time = Some(format!("with a different schedule. {SHARING_ADVICE}"));
+            }
         }
         self.report_earlier_runs(run).await?;
         self.standby.settle(run);
@@ -312,18 +349,22 @@ impl Replica {
             outcomes.extend(try_join_all(batch.iter().map(|run| self.has_succeeded(run))).await?);
         }
         let mut missed = Vec::new();
+        let mut has_stood_by = false;
         for (run, has_succeeded) in runs.iter().zip(outcomes) {
-            self.standby.settle_earlier(run, latest);
-            if !has_succeeded {
+            if !has_succeeded && !self.standby.was_reported(run) {
+                has_stood_by |= self.standby.has_stood_by(run, self.now());
                 missed.push(run);
             }
+            self.standby.settle_earlier(run, latest);
         }
         let (Some(first), Some(last)) = (missed.first(), missed.last()) else { return Ok(()) };
+        let default_cause = if has_stood_by { default_cause } else { MissCause::Abandoned };
         let cause = self.standby.last_cause(first, last).unwrap_or(default_cause);
         Err(self.missed(first, last, missed.len(), cause))
     }
 
-    fn missed(&self, first: &Run, last: &Run, count: usize, cause: MissCause) -> Error {
+    fn missed(&mut self, first: &Run, last: &Run, count: usize, cause: MissCause) -> Error {
+        self.standby.note_report(first, last);
         Error::Missed {
             resources: self.resources.clone(),
             first: to_system_time(first.at),

@@ -98,8 +98,8 @@ impl ScheduledJob {
     /// Sets how long after a run's due time a replica that has just started still joins that run.
     ///
     /// The default is one hour, so the first deployment of a monthly job does not repeat last month's
-    /// run. For a run that another replica has already attempted, the default is 24 hours. An
-    /// unfinished run beyond the limit is reported as [`Error::Missed`].
+    /// run. For a run that another replica has already attempted, the default is 24 hours. A run
+    /// beyond the limit is reported as [`Error::Missed`], unless the job or its schedule is new.
     ///
     /// A replica starts when it first waits for a run, and only ever joins the most recent one.
     pub fn catch_up(mut self, limit: Duration) -> Self {
@@ -109,8 +109,8 @@ impl ScheduledJob {
 
     /// Limits the attempts at each run, counting all replicas. There is no limit by default.
     ///
-    /// After the last attempt, each replica reports the run as [`Error::Missed`]. A limit of zero
-    /// therefore reports every run without starting it.
+    /// After the last attempt, each waiting replica reports the run as [`Error::Missed`]. A limit of
+    /// zero therefore reports every run without starting it.
     ///
     /// The nodes store the count, so a run can exceed the limit during an outage or after they have
     /// lost their data. Attempts by `quorlock run` are not counted.

@@ -6,6 +6,7 @@
 //!
 //! The functions here take the current time as an argument and do no I/O.
 
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
@@ -48,9 +49,13 @@ pub(super) struct Standby {
     pub(super) has_read_latest_run: bool,
     /// The run that they have left unfinished, until it is settled. It may be of another schedule.
     inherited: Option<Run>,
-    /// The due time of that run if it is of this schedule. The runs after it may be unreported too.
-    inherited_since: Option<Timestamp>,
-    /// The number of inconclusive checks for that run, and the time of the next one.
+    /// The due times of the runs of this schedule that they may have neither completed nor reported.
+    backlog: Option<RangeInclusive<Timestamp>>,
+    /// The due times of the runs that they have reported.
+    reported: Option<RangeInclusive<Timestamp>>,
+    /// The due times in this replica's latest report, until it is noted in the shared record.
+    pub(super) unshared_report: Option<RangeInclusive<Timestamp>>,
+    /// The number of inconclusive checks of that record, and the time of the next one.
     rechecks: Option<(u32, Instant)>,
     /// How long after the end of its interval a run may still be completed by the lock's holder.
     report_delay: Duration,
@@ -83,7 +88,9 @@ impl Standby {
             max_attempts: None,
             has_read_latest_run: false,
             inherited: None,
-            inherited_since: None,
+            backlog: None,
+            reported: None,
+            unshared_report: None,
             rechecks: None,
             report_delay: max_hold.unwrap_or(Duration::MAX).min(MAX_REPORT_DELAY),
             started: None,
@@ -143,28 +150,61 @@ impl Standby {
         between(run.at, now.wall) <= reach && !self.is_settled(run)
     }
 
-    /// Takes on the run that `latest` shows as unfinished, in order to resume or report it.
+    /// Returns whether `run` is open, and was the latest run at some time since this replica started.
+    pub(super) fn has_stood_by(&self, run: &Run, now: Now) -> bool {
+        self.is_open(run, now) && !self.is_before_start(run.next, now)
+    }
+
+    fn is_in_backlog(&self, run: &Run) -> bool {
+        self.backlog.as_ref().is_some_and(|due| due.contains(&run.at)) && !self.is_settled(run)
+    }
+
+    /// Returns whether `run` had been reported when this replica first read the shared record.
+    pub(super) fn was_reported(&self, run: &Run) -> bool {
+        self.reported.as_ref().is_some_and(|due| due.contains(&run.at))
+    }
+
+    /// Takes on the run that `latest` shows as unfinished, in order to resume or report it, and the
+    /// runs that have been due since.
     pub(super) fn inherit(&mut self, latest: Option<LatestRun>, schedule: &Schedule, now: Now) {
         self.has_read_latest_run = true;
-        let Some(LatestRun { run, .. }) = latest.filter(LatestRun::is_unfinished) else { return };
-        if self.is_settled(&run) || run.at > now.wall {
+        let Some(latest) = latest else { return };
+        if self.is_settled(&latest.run) || latest.run.at > now.wall {
             return;
         }
-        if schedule.has_consecutive_runs(run.at.as_second(), run.next.as_second()) {
-            self.inherited_since = Some(run.at);
+        self.reported = latest.reported_runs(schedule);
+        self.backlog = latest.is_of(schedule).then_some(latest.run.next..=now.wall);
+        if latest.is_unfinished() {
+            self.note_cause(&latest.run, MissCause::Abandoned);
+            self.inherited = Some(latest.run);
         }
-        self.note_cause(&run, MissCause::Abandoned);
-        self.inherited = Some(run);
     }
 
-    /// Returns whether the inherited run must be reported although `latest` is not being attempted.
+    /// Returns whether a run of earlier replicas must be reported although `latest` is not being attempted.
     pub(super) fn has_run_to_report(&self, latest: &Run, now: Now) -> bool {
-        self.inherited.is_some() && !self.is_open(latest, now)
+        (self.inherited.is_some() || self.is_in_backlog(latest)) && !self.is_open(latest, now)
     }
 
-    /// Returns how long to wait before checking what earlier replicas have left, if that is necessary.
+    /// Records that this replica is reporting the runs from `first` to `last`.
+    pub(super) fn note_report(&mut self, first: &Run, last: &Run) {
+        self.unshared_report = Some(first.at..=last.at);
+        self.rechecks = None;
+    }
+
+    /// Returns the report to note in the shared record, unless an attempt is about to replace that record.
+    pub(super) fn report_to_share(
+        &self,
+        latest: &Run,
+        now: Now,
+    ) -> Option<RangeInclusive<Timestamp>> {
+        self.unshared_report.clone().filter(|_| !self.is_open(latest, now))
+    }
+
+    /// Returns how long to wait before checking the shared record, if that is necessary.
     pub(super) fn recheck_in(&self, latest: &Run, now: Now) -> Option<Duration> {
-        let is_needed = !self.has_read_latest_run || self.has_run_to_report(latest, now);
+        let is_needed = !self.has_read_latest_run
+            || self.has_run_to_report(latest, now)
+            || self.report_to_share(latest, now).is_some();
         let at = self.rechecks.map_or(now.monotonic, |(_, at)| at);
         is_needed.then(|| at.saturating_duration_since(now.monotonic))
     }
@@ -183,11 +223,7 @@ impl Standby {
         while runs.len() < MAX_EXAMINED_RUNS
             && let Ok(run) = schedule.latest(time)
         {
-            let is_responsible = if self.is_before_start(run.next, now) {
-                self.inherited_since.is_some_and(|since| run.at >= since) && !self.is_settled(&run)
-            } else {
-                self.is_open(&run, now)
-            };
+            let is_responsible = self.is_in_backlog(&run) || self.has_stood_by(&run, now);
             // Without its record, the outcome of a run is unknown.
             let may_have_expired = between(run.at, now.wall) >= run.record_ttl(run.at);
             if !is_responsible || may_have_expired {
@@ -195,6 +231,9 @@ impl Standby {
             }
             time = run.just_before();
             runs.push(run);
+        }
+        if self.is_in_backlog(latest) && !self.is_open(latest, now) {
+            runs.push(latest.clone());
         }
         let is_resumed = |run: &Run| run.at == latest.at && self.is_open(latest, now);
         runs.extend(self.inherited.clone().filter(|run| !is_resumed(run)));
@@ -221,6 +260,7 @@ impl Standby {
             self.settle(run);
         } else {
             self.inherited = None;
+            self.backlog = None;
         }
     }
 
@@ -262,6 +302,8 @@ impl Standby {
 
     /// Records that this replica has begun an attempt.
     pub(super) fn note_attempt(&mut self) {
+        self.reported = None;
+        self.unshared_report = None;
         self.errors = None;
     }
 

@@ -5,8 +5,10 @@ use std::future::ready;
 use std::sync::Arc;
 
 use futures::FutureExt;
+use futures::future::join;
 use redis::{Cmd, Value};
 
+use crate::error::Cause;
 use crate::quorum::history_store::{
     HistoryStore, JobKeys, PendingReply, ReadEntries, StoredEntry, WriteEntry,
 };
@@ -40,8 +42,16 @@ impl HistoryStore for Inquirer {
         })
     }
 
-    fn forget(self: Arc<Self>, job: &JobKeys<'_>) -> PendingReply<bool> {
-        queue(self, history_commands::forget(job), history_commands::was_known)
+    fn forget(self: Arc<Self>, job: &JobKeys<'_>, latest_run_key: &str) -> PendingReply<bool> {
+        let deleted = queue(Arc::clone(&self), redis::cmd("DEL").arg(latest_run_key).take(), drop);
+        let was_known = queue(self, history_commands::forget(job), history_commands::was_known);
+        Box::pin(async move {
+            match join(deleted, was_known).await {
+                // A user without scheduled jobs needs no permission for that key.
+                (Err(failure), Ok(_)) if !failure.is_caused_by(&Cause::KeyDenied) => Err(failure),
+                (_, was_known) => was_known,
+            }
+        })
     }
 }
 

@@ -15,6 +15,10 @@ async fn fail(job: &mut ScheduledJob) {
     assert_eq!(outcome.expect("the lock is held"), JobOutcome::Failed(()));
 }
 
+async fn assert_quiet(job: &mut ScheduledJob) {
+    timeout(SECOND / 2, job.next()).await.expect_err("there is no attempt and no error");
+}
+
 /// Starts a replica whose attempt never ends, as far as the nodes can tell.
 async fn die(memory: &InMemory) {
     let mut job = job(memory, MONTHLY);
@@ -145,6 +149,9 @@ async fn cancellation_and_max_hold_are_not_deaths() {
 async fn max_attempts_counts_all_replicas_and_starts_again_with_each_run() {
     let memory = memory_at("02-01T02:00");
     let [mut first, mut last, mut idle] = [(); 3].map(|()| job(&memory, MONTHLY).max_attempts(3));
+    let holder = memory.redlock().lock("a").await.unwrap();
+    assert_quiet(&mut idle).await;
+    drop(holder);
     fail(&mut first).await;
     die(&memory).await;
     fail(&mut last).await;
@@ -153,4 +160,61 @@ async fn max_attempts_counts_all_replicas_and_starts_again_with_each_run() {
         assert!(matches!(miss, (_, _, 1, MissCause::MaxAttempts)), "{miss:?}");
     }
     assert_eq!(succeed(&mut last).await, "2027-03-01");
+}
+
+#[tokio::test(start_paused = true)]
+async fn runs_that_never_started_are_reported_by_one_deployment() {
+    let memory = memory_at("02-01T02:00");
+    succeed(&mut job(&memory, "02:00")).await;
+    for (now, since, runs) in [("02-02T03:10", "02-02T02:00", 1), ("02-04T12:00", "02-03T02:00", 2)]
+    {
+        memory.set_wall_clock(utc(now));
+        let holder = memory.redlock().lock("a").await.unwrap();
+        let mut new = job(&memory, "02:00");
+        assert_quiet(&mut new).await;
+        drop(holder);
+        let (first, _, count, cause) = next_miss(&mut new).await;
+        assert_eq!((first, count), (utc(since), runs));
+        assert!(cause.to_string().contains("`catch_up`"), "{cause}");
+        assert_quiet(&mut new).await;
+        assert_quiet(&mut job(&memory, "02:00")).await;
+    }
+    assert_eq!(succeed(&mut job(&memory, "02:00").catch_up(24 * HOUR)).await, "2027-02-04");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reported_run_is_reported_again_only_after_another_attempt() {
+    for (now, schedule) in
+        [("02-01T04:00", MONTHLY), ("02-03T04:00", MONTHLY), ("02-01T04:00", "14:00")]
+    {
+        let memory = memory_at(now);
+        for _ in 0..2 {
+            fail(&mut job(&memory, MONTHLY).catch_up(100 * HOUR)).await;
+            let [mut first, mut later] = [(); 2].map(|()| job(&memory, schedule).max_attempts(1));
+            assert_eq!(next_miss(&mut first).await.0, utc("02-01T02:00"));
+            assert_quiet(&mut first).await;
+            assert_quiet(&mut later).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forgotten_job_starts_as_a_new_one() {
+    let memory = memory_at("02-01T02:00");
+    let redlock = memory.builder().prefix("lock:").build().unwrap();
+    let job = || redlock.lock("a").schedule("02:00").unwrap();
+    fail(&mut job()).await;
+    redlock.forget_job("a").await.unwrap();
+    memory.set_wall_clock(utc("02-03T12:00"));
+    assert_eq!(succeed(&mut job()).await, "2027-02-04");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_date_that_was_completed_in_another_time_zone_is_reported() {
+    let memory = memory_at("02-01T12:00");
+    succeed(&mut job(&memory, "02:00 Asia/Tokyo")).await;
+    let mut errors = Vec::new();
+    let work = async |_| Err("the run has started");
+    job(&memory, "02:00").run_until(sleep(12 * HOUR), work, |error| errors.push(error)).await;
+    assert!(matches!(errors[..], [Error::OtherTime { .. }]), "{errors:?}");
 }

@@ -2,6 +2,7 @@
 //!
 //! The replicas are replaced in rolling deployments, some of which move the schedule by half an hour, and
 //! their clocks step. The nodes fail at due times. The work fails, panics, is slow or kills its replica.
+//! Some deployments happen while another holder blocks a run.
 //!
 //! A year takes minutes, so the test covers four days, or a month at full scale. `.ci/release` sets
 //! `QUORLOCK_DAYS` to a year. `QUORLOCK_SEED` selects other faults.
@@ -51,7 +52,7 @@ struct Log {
     reports: Vec<(SystemTime, SystemTime)>,
     /// The start and end of the latest outage.
     outage: Range<SystemTime>,
-    /// The due times of runs whose reports were being delayed when all replicas were replaced. If such
+    /// The due times of runs whose reports were being delayed when the schedule was moved. If such
     /// a run was never attempted, only the history reports it, which `InMemory` does not have.
     excused: Vec<Range<SystemTime>>,
     seen: BTreeMap<&'static str, usize>,
@@ -203,7 +204,9 @@ async fn deploy(world: &Arc<World>, replicas: &mut Vec<Replica>) {
     let is_edit = world.below(3) == 0;
     world.count(if is_edit { "edit" } else { "deployment" });
     world.log().edits.extend(is_edit.then_some(start..start));
-    world.excuse_delayed_reports().await;
+    if world.log().has_new_schedule() {
+        world.excuse_delayed_reports().await;
+    }
     for _ in 0..replicas.len() {
         replicas.remove(0).stop(world.below(2) == 0).await;
         sleep(world.below(5) * SECOND).await;
@@ -215,12 +218,26 @@ async fn deploy(world: &Arc<World>, replicas: &mut Vec<Replica>) {
 }
 
 impl Log {
+    /// Returns whether no run has been attempted that was due after the latest edit.
+    fn has_new_schedule(&self) -> bool {
+        self.edits.last().is_some_and(|edit| self.attempted.last() <= Some(&edit.end))
+    }
+
     /// Returns whether the schedule had a run at `due` throughout the following hour.
     fn was_scheduled(&self, due: SystemTime, is_half_hour: bool) -> bool {
         let begun = self.edits.iter().filter(|edit| edit.start <= due + HOUR).count();
         let finished = self.edits.iter().filter(|edit| edit.end <= due).count();
         begun == finished && finished % 2 == usize::from(is_half_hour)
     }
+}
+
+/// Holds the lock as an on-demand run would, and deploys when a run has waited for over an hour.
+async fn deploy_while_blocked(world: &Arc<World>, replicas: &mut Vec<Replica>) {
+    let holder = world.memory.redlock().lock("a").ttl(MINUTE).await.expect("the nodes are up");
+    sleep(130 * MINUTE).await;
+    deploy(world, replicas).await;
+    sleep(10 * MINUTE).await;
+    drop(holder);
 }
 
 /// Injects a fault around the due time that is a minute away.
@@ -289,7 +306,11 @@ async fn every_run_succeeds_once_or_is_reported() {
         let fault_at = start + hour * HOUR + offset - MINUTE;
         let Ok(wait) = fault_at.duration_since(world.memory.wall_clock()) else { continue };
         sleep(wait).await;
-        disturb(&world, &mut replicas).await;
+        if hour % 300 == 1 {
+            deploy_while_blocked(&world, &mut replicas).await;
+        } else {
+            disturb(&world, &mut replicas).await;
+        }
     }
     sleep(12 * HOUR).await;
     for replica in replicas {
