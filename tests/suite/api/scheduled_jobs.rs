@@ -183,7 +183,7 @@ async fn forgetting_a_job_deletes_its_history_but_not_its_successes() {
     job.await.unwrap().into_result().unwrap();
     nodes[0].run(&["SET", KEY, "1"]);
     assert!(redlock.forget_job("a").await.unwrap());
-    assert!(!nodes[0].keys().iter().any(|key| key == KEY));
+    assert_eq!(nodes[0].run(&["EXISTS", KEY]).int(), Some(0));
     assert!(!redlock.forget_job("a").await.unwrap());
     assert!(redlock.history().names().await.value.is_empty());
     assert_eq!(redlock.successes("a", ["1"]).await.unwrap().len(), 1);
