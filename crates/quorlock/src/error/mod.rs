@@ -244,8 +244,8 @@ pub enum Error {
     /// Each replica that stood by for a run reports it once. While another client holds the lock and
     /// may still complete the run, the report is delayed by up to an hour, or by
     /// [`max_hold`](crate::LockRequest::max_hold) if that is shorter. During an outage, it is delayed
-    /// until the nodes can be read again. A replica that stops in the meantime reports nothing, but
-    /// `quorlock jobs` still shows the run.
+    /// until the nodes can be read again. A new replica reports the runs that earlier replicas have
+    /// neither completed nor reported.
     #[cfg(feature = "schedule")]
     #[error("{resources} missed {}: {cause}", missed::describe_runs(*count, first, last))]
     #[non_exhaustive]
