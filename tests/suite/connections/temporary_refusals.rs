@@ -46,7 +46,7 @@ async fn assert_step_is_repeated(step: &'static str, skipped: usize, refusal: &'
     };
     let (node, proxy) = intercepted(rule).await;
     let redlock = builder(&proxy).build().expect("the settings are valid");
-    let _guard = redlock.lock("r").await.unwrap_or_else(|error| panic!("{step}: {error}"));
+    let guard = redlock.lock("r").await.unwrap_or_else(|error| panic!("{step}: {error}"));
     let refused = refused.get().unwrap_or_else(|| panic!("{step} was not sent"));
     let times_sent = || proxy.received().iter().filter(|it| *it == refused).count();
     eventually(&format!("{step} is repeated"), async || times_sent() > 1).await;
@@ -55,6 +55,11 @@ async fn assert_step_is_repeated(step: &'static str, skipped: usize, refusal: &'
     let nodes = [node];
     eventually(&format!("{step}: a call queues"), async || queue_entries(&nodes) == 1).await;
     waiter.abort();
+    drop(waiter.await);
+    drop(guard);
+    // With a pending release, the handle would keep reconnecting. A later node that reuses the port
+    // would look like a replaced server to it, and be put in quarantine.
+    redlock.close(BOUND).await.expect("the node should confirm the release");
 }
 
 #[tokio::test]
