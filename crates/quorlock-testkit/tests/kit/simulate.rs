@@ -69,7 +69,7 @@ fn seeds_that_once_raised_a_false_alarm_pass() {
 #[test]
 fn a_reader_whose_round_trips_nearly_time_out_uses_a_counted_exemption() {
     let output = simulate(
-        "--seed 13409 --nodes 5 --clients 4 --workers 2 --resources 1 --deals 8 \
+        "--seed 13409 --nodes 3 --clients 6 --workers 4 --resources 1 --deals 12 \
          --faults partition,cancel --beyond-assumptions",
     );
     let printed = stdout(&output);
