@@ -104,7 +104,7 @@ struct Problem {
 }
 
 impl Problem {
-    /// Returns whether a reply that is neither late nor an error shows that the problem is over.
+    /// Returns whether a reply that is neither late nor an error shows that the node has recovered.
     /// Many do not. For example, a server that is out of memory still renews and releases locks.
     fn is_disproved(&self, operation: Operation, request: &NodeRequest, reply: &Reply) -> bool {
         let kind = self.failure.kind();
