@@ -1,6 +1,6 @@
 //! Starts the same nightly job in three processes, of which only one does the work.
 //!
-//! `start` and `job` are the program from `docs/library.md`, where `start` is called `main`. The
+//! `start` and `job` are the program from `docs/jobs.md`, where `start` is called `main`. The
 //! `scheduler` module takes the place of cron on three hosts.
 //!
 //! ```sh

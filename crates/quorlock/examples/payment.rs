@@ -3,9 +3,9 @@
 //! One worker is killed after it has charged an invoice but before it has recorded the payment, and
 //! another is frozen at the same point.
 //!
-//! The code up to and including `charge` is the program from `docs/library.md`, where `serve` is
-//! called `main`. The `scenario` module starts the workers, injects the faults and counts the
-//! charges.
+//! `serve` is the `main` function of a worker, which "Charge a payment only once" in
+//! `docs/library.md` explains. The `scenario` module starts the workers, injects the faults and
+//! counts the charges.
 //!
 //! ```sh
 //! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example payment

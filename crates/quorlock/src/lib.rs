@@ -367,12 +367,16 @@ mod manual {
     mod deployment {}
     #[doc = include_str!("../docs/errors.md")]
     mod errors {}
+    #[doc = include_str!("../docs/jobs.md")]
+    mod jobs {}
     #[doc = include_str!("../docs/library.md")]
     mod library {}
     #[doc = include_str!("../docs/maintenance.md")]
     mod maintenance {}
     #[doc = include_str!("../docs/reference.md")]
     mod reference {}
+    #[doc = include_str!("../docs/sentinel-and-cluster.md")]
+    mod sentinel_and_cluster {}
     #[doc = include_str!("../docs/servers.md")]
     mod servers {}
 }

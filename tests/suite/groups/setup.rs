@@ -172,7 +172,7 @@ async fn a_wrong_url_for_sentinel_is_answered_with_the_right_one() {
     }
 }
 
-/// Follows the steps in `docs/maintenance.md`.
+/// Follows the steps in `docs/sentinel-and-cluster.md`.
 #[tokio::test]
 async fn clients_switch_from_the_primary_to_its_group_by_deleting_the_record() {
     let Some(group) = start(Group::sentinel()).await else { return };

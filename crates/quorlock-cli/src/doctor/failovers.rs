@@ -46,8 +46,8 @@ pub(crate) fn waits_for_replicas(node: &Node, facts: &Facts) -> Option<Problem> 
         let why = "A new primary rejects renewals until enough replicas have synchronized with it, \
                    so even a planned failover can terminate commands that hold a lock.";
         let fix = format!(
-            "set `ttl` and `max_ttl` to at least {MAINTENANCE_TTL:?} (docs/maintenance.md),\n\
-             or longer if a replica needs more than ten seconds to synchronize"
+            "set `ttl` and `max_ttl` to at least {MAINTENANCE_TTL:?}, or longer if a replica needs\n\
+             more than ten seconds to synchronize (docs/sentinel-and-cluster.md)"
         );
         Problem::new("min-replicas", Severity::Warning, what, why, fix)
             .with_detail(format!("`ttl` is {:?}", facts.ttl))

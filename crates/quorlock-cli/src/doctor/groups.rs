@@ -53,7 +53,7 @@ pub(crate) fn unconfirmed(message: &str) -> Problem {
     let why = "A primary is used only while a majority of the sentinels or cluster members names \
                it. A short gap is normal during a failover.";
     let fix = "run `quorlock doctor` again, then check these servers and the URL\n\
-               (docs/deployment.md)";
+               (docs/sentinel-and-cluster.md)";
     Problem::new("unconfirmed", Severity::Error, "has no confirmed primary", why, fix)
         .with_detail(message.to_owned())
 }
@@ -82,7 +82,7 @@ pub(crate) fn misconfigured_witnesses(node: &Node, _: &Facts) -> Option<Problem>
     let what = "has sentinels or members that reject the client";
     let why = "They cannot confirm the primary, so the group tolerates fewer failures.";
     let fix = "give the user the same password and permissions on each of them\n\
-               (docs/deployment.md)";
+               (docs/sentinel-and-cluster.md)";
     let problem = Problem::new("witness-rights", Severity::Error, what, why, fix);
     listing(problem, survey.witnesses.iter().filter(|it| is_misconfigured(it)))
 }
@@ -150,7 +150,8 @@ fn removal_advice(group: Option<&str>, running: usize, dead: &[&WitnessSurvey]) 
     let commands: Vec<_> = ids.into_iter().map(|id| format!("\n{command} {id}")).collect();
     format!(
         "{condition} remove them on each of those. First read\n\
-         \"Rules for operators\" in docs/deployment.md if they own or import slots{}",
+         \"Rules for operators\" in docs/sentinel-and-cluster.md if they own\n\
+         or import slots{}",
         commands.concat()
     )
 }
@@ -186,7 +187,7 @@ pub(crate) fn many_witnesses(node: &Node, _: &Facts) -> Option<Problem> {
     let count = node.survey.as_ref().map(|it| it.count).filter(|count| *count > MANY_WITNESSES)?;
     let why = "Every busy client asks each of them twice per second, and a group with more than 64 \
                grants no locks.";
-    let fix = "keep the locks in a smaller group (docs/deployment.md)";
+    let fix = "keep the locks in a smaller group (docs/sentinel-and-cluster.md)";
     let problem =
         Problem::new("witnesses", Severity::Warning, "has many sentinels or members", why, fix);
     Some(problem.with_detail(count.to_string()))
@@ -245,7 +246,8 @@ pub(crate) fn migration(node: &Node, _: &Facts) -> Option<Problem> {
     let why = "No new lock is granted until the migration has finished. If it is abandoned, or \
                its target is removed with CLUSTER FORGET, a lock whose key has already moved can \
                be granted a second time.";
-    let fix = "finish the migration (docs/deployment.md, \"Rules for operators\")";
+    let fix = "finish the migration; for the risks of abandoning it, see\n\
+               \"Rules for operators\" in docs/sentinel-and-cluster.md";
     let what = "is migrating the slot of the locks";
     let is_migrating = views(node.survey.as_ref()?).any(|(_, view)| view.is_migrating);
     is_migrating.then(|| Problem::new("migration", Severity::Warning, what, why, fix))

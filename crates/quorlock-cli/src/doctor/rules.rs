@@ -345,7 +345,7 @@ fn has_replicas(node: &Node, _: &Facts) -> Option<Problem> {
     let why = "If the node's address follows a failover, the old and the new primary can grant the \
                same lock. Sentinel and many managed services do not stop the old primary.";
     let fix = "keep the replicas, and use an address that always points to this server,\n\
-               or use a `redis+sentinel://` URL (docs/deployment.md)";
+               or use a `redis+sentinel://` URL (docs/sentinel-and-cluster.md)";
     // A cluster member is accepted only with `quarantine=off`, whose note covers failovers.
     (server.number("connected_slaves") > 0 && !server.is_cluster_member())
         .then(|| Problem::new("replicas", Severity::Note, "has replicas", why, fix))

@@ -3,16 +3,16 @@
 
 use rusqlite::{Connection, params};
 
-/// Returns the contents of the guide's code blocks that start with `fence`.
-fn blocks(fence: &str) -> Vec<&'static str> {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/library.md"));
-    let page: &str = page.expect("the guide should be readable").leak();
+/// Returns the contents of a page's code blocks that start with `fence`.
+fn blocks(page: &str, fence: &str) -> Vec<&'static str> {
+    let page = std::fs::read_to_string(format!("{}/docs/{page}", env!("CARGO_MANIFEST_DIR")));
+    let page: &str = page.expect("the page should be readable").leak();
     let blocks = page.split(fence).skip(1);
     blocks.map(|rest| rest.split("```").next().unwrap_or_default().trim()).collect()
 }
 
 fn statements() -> Vec<&'static str> {
-    blocks("```sql\n")
+    blocks("library.md", "```sql\n")
 }
 
 #[test]
@@ -20,9 +20,8 @@ fn programs_that_need_servers_match_the_examples_that_ci_runs() {
     let examples = [
         ("serve", include_str!("../../examples/service.rs")),
         ("start", include_str!("../../examples/nightly.rs")),
-        ("serve", include_str!("../../examples/payment.rs")),
     ];
-    let programs = blocks("```rust,no_run\n");
+    let programs = ["library.md", "jobs.md"].map(|page| blocks(page, "```rust,no_run\n")).concat();
     assert_eq!(programs.len(), examples.len(), "each `no_run` listing needs an example");
     for (program, (main, example)) in programs.into_iter().zip(examples) {
         let program = program.replace("async fn main()", &format!("async fn {main}()"));

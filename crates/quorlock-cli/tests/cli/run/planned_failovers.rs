@@ -38,7 +38,7 @@ fn quorlock(group: &Group, args: &[&str]) -> Command {
 /// Sends a command that must appear on a line of the manual.
 async fn follow(member: &Member, command: &str) {
     assert!(
-        manual_page("maintenance.md").contains(&format!("\n{command}\n")),
+        manual_page("sentinel-and-cluster.md").contains(&format!("\n{command}\n")),
         "the manual lacks `{command}`"
     );
     let command = command.replace("mymaster", NAME);
