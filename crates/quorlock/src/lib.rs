@@ -258,9 +258,11 @@ pub use crate::handle::request::{
 };
 pub use crate::holders::{Holder, Holders};
 pub use crate::in_memory::InMemory;
+pub use crate::job::attempt::JobOutcome;
 pub use crate::job::completion::Success;
 #[cfg(feature = "schedule")]
 pub use crate::job::schedule::scheduled_job::{JobAttempt, JobRun, ScheduledJob};
+pub use crate::leader::Term;
 pub use crate::lock::guard::kinds::{Fenced, ReadGuard};
 pub use crate::lock::guard::{Guard, Lost};
 pub use crate::lock::lease::Lease;
@@ -275,8 +277,6 @@ pub use crate::quorum::node_status::NodeStatus;
 pub use crate::quorum::retry::Retry;
 pub use crate::resources::Resources;
 // A re-export, because a type alias would break `use Standing::Voting`.
-pub use crate::job::attempt::JobOutcome;
-pub use crate::leader::Term;
 #[doc(hidden)]
 #[deprecated(note = "renamed to `NodeStatus`")]
 pub use crate::quorum::node_status::NodeStatus as Standing;

@@ -53,6 +53,7 @@ const PURE: [&str; 9] = [
     "quorum/membership",
     "quorum/lock_value",
     "quorum/spec",
+    "quorum/validity",
     "quorum/verdict",
     "resources",
     "quorum/retry",

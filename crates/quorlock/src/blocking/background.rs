@@ -67,7 +67,7 @@ impl Shared {
     /// Blocks until `needed` nodes have replied to the releases so far, or the others are down.
     fn wait_for_releases(&self, mut needed: usize) {
         let nodes = &self.redlock.client.nodes;
-        if Handle::try_current().is_ok() || nodes.coalescer.home().is_forked_child() {
+        if Handle::try_current().is_ok() || nodes.connection_task.process().is_forked_child() {
             return;
         }
         let mut replies: FuturesUnordered<_> =
@@ -116,7 +116,7 @@ mod tests {
             start.elapsed()
         };
         assert!(time_to_drop(0) >= MAX_WAIT);
-        redlock.client.nodes.coalescer.home().fork();
+        redlock.client.nodes.connection_task.process().fork();
         assert!((0..10).map(time_to_drop).min() < Some(MAX_WAIT));
     }
 }

@@ -308,8 +308,7 @@ impl BlockingRedlock {
         wait(&self.thread, self.plain.holders(resources))
     }
 
-    /// Returns the completion records of the job `name` for the run IDs in `labels`. See
-    /// [`Redlock::successes`].
+    /// Returns the completion records of the job `name` for `run_ids`. See [`Redlock::successes`].
     ///
     /// # Errors
     ///
@@ -317,9 +316,9 @@ impl BlockingRedlock {
     pub fn successes<L: Into<String>>(
         &self,
         name: impl Into<Resources>,
-        labels: impl IntoIterator<Item = L>,
+        run_ids: impl IntoIterator<Item = L>,
     ) -> Result<Vec<Success>, Error> {
-        wait(&self.thread, self.plain.successes(name, labels))
+        wait(&self.thread, self.plain.successes(name, run_ids))
     }
 
     /// Lets newly started servers grant locks immediately, by skipping their quarantine. See

@@ -11,7 +11,7 @@ use crate::lock::guard::kinds::Fenced;
 
 impl BlockingLockRequest {
     /// Calls `work` while holding the lock, unless the job has already succeeded for the run ID
-    /// `label`. See [`LockRequest::run_job`](crate::LockRequest::run_job).
+    /// `run_id`. See [`LockRequest::run_job`](crate::LockRequest::run_job).
     ///
     /// `work` cannot be interrupted if the lock is lost, so long-running work should check the
     /// guard that it receives.
@@ -31,10 +31,10 @@ impl BlockingLockRequest {
     /// ```
     pub fn run_job<T, E>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
     ) -> Result<JobOutcome<T, E>, Error> {
-        run_plain(self, label.into(), JobKind::Lock, work)
+        run_plain(self, run_id.into(), JobKind::Lock, work)
     }
 
     /// The earlier form of [`run_job`](Self::run_job), which new code should use instead.
@@ -48,16 +48,16 @@ impl BlockingLockRequest {
     #[deprecated(note = "use `run_job`, whose outcome cannot be ignored by accident")]
     pub fn run_once<T, E>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
     ) -> Result<Option<Result<T, E>>, Error> {
-        run_plain(self, label.into(), JobKind::RunOnce, work).map(JobOutcome::into_nested)
+        run_plain(self, run_id.into(), JobKind::RunOnce, work).map(JobOutcome::into_nested)
     }
 }
 
 impl BlockingTryLockRequest {
     /// Calls `work` while holding the lock, unless the job has already succeeded for the run ID
-    /// `label`, or another client holds the lock. See
+    /// `run_id`, or another client holds the lock. See
     /// [`TryLockRequest::run_job`](crate::TryLockRequest::run_job).
     ///
     /// # Errors
@@ -66,26 +66,26 @@ impl BlockingTryLockRequest {
     /// [`Error::Held`].
     pub fn run_job<T, E>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
     ) -> Result<JobOutcome<T, E>, Error> {
-        run_plain(self, label.into(), JobKind::TryLock, work)
+        run_plain(self, run_id.into(), JobKind::TryLock, work)
     }
 }
 
 impl Fenced<BlockingLockRequest> {
     /// Calls `work` with a guard that has the fencing token, unless the job has already succeeded
-    /// for the run ID `label`.
+    /// for `run_id`.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`LockRequest::run_job`](BlockingLockRequest::run_job).
     pub fn run_job<T, E>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl FnOnce(&Fenced<BlockingGuard>) -> Result<T, E>,
     ) -> Result<JobOutcome<T, E>, Error> {
-        run_fenced(self.plain, label.into(), JobKind::Lock, work)
+        run_fenced(self.plain, run_id.into(), JobKind::Lock, work)
     }
 
     /// The earlier form of [`run_job`](Self::run_job), which new code should use instead.
@@ -99,16 +99,16 @@ impl Fenced<BlockingLockRequest> {
     #[deprecated(note = "use `run_job`, whose outcome cannot be ignored by accident")]
     pub fn run_once<T, E>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl FnOnce(&Fenced<BlockingGuard>) -> Result<T, E>,
     ) -> Result<Option<Result<T, E>>, Error> {
-        run_fenced(self.plain, label.into(), JobKind::RunOnce, work).map(JobOutcome::into_nested)
+        run_fenced(self.plain, run_id.into(), JobKind::RunOnce, work).map(JobOutcome::into_nested)
     }
 }
 
 impl Fenced<BlockingTryLockRequest> {
     /// Calls `work` with a guard that has the fencing token, unless the job has already succeeded
-    /// for the run ID `label`, or another client holds the lock.
+    /// for `run_id`, or another client holds the lock.
     ///
     /// # Errors
     ///
@@ -116,32 +116,32 @@ impl Fenced<BlockingTryLockRequest> {
     /// [`Error::Held`].
     pub fn run_job<T, E>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl FnOnce(&Fenced<BlockingGuard>) -> Result<T, E>,
     ) -> Result<JobOutcome<T, E>, Error> {
-        run_fenced(self.plain, label.into(), JobKind::TryLock, work)
+        run_fenced(self.plain, run_id.into(), JobKind::TryLock, work)
     }
 }
 
 fn run_plain<R, T, E>(
     request: Blocking<Request<R>>,
-    label: String,
+    run_id: String,
     kind: JobKind,
     work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
 ) -> Result<JobOutcome<T, E>, Error> {
     let Blocking { plain, thread } = request;
-    let plain = RunRequest::new(plain.options, label, kind)?;
+    let plain = RunRequest::new(plain.options, run_id, kind)?;
     run(Blocking { plain, thread }, |guard| Ok((work(&guard), guard)))
 }
 
 fn run_fenced<R, T, E>(
     request: Blocking<Request<R>>,
-    label: String,
+    run_id: String,
     kind: JobKind,
     work: impl FnOnce(&Fenced<BlockingGuard>) -> Result<T, E>,
 ) -> Result<JobOutcome<T, E>, Error> {
     let Blocking { plain, thread } = request;
-    let plain = RunRequest::new(plain.options.fenced(), label, kind)?;
+    let plain = RunRequest::new(plain.options.fenced(), run_id, kind)?;
     run(Blocking { plain, thread }, |guard| {
         let token = guard.plain.token()?;
         let guard = Fenced { plain: guard, token };

@@ -283,13 +283,13 @@ impl BlockingGuard {
     }
 
     /// Stores a completion record, which states that the job protected by this lock has succeeded
-    /// for the run ID `label`. See [`Guard::record_success`].
+    /// for `run_id`. See [`Guard::record_success`].
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`Guard::record_success`].
-    pub fn record_success(&self, label: impl Into<String>) -> Result<(), Error> {
-        wait(&self.thread, self.plain.record_success(label))
+    pub fn record_success(&self, run_id: impl Into<String>) -> Result<(), Error> {
+        wait(&self.thread, self.plain.record_success(run_id))
     }
 
     /// Downgrades this exclusive lock to a read lock without releasing it. See

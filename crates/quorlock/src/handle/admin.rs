@@ -274,7 +274,7 @@ pub(crate) async fn bootstrap(client: &Client) -> Result<(), Error> {
 async fn can_bootstrap(client: &Client) -> bool {
     let mut statuses = client.nodes.list.iter().map(|node| node.status());
     let may_be_new = statuses.all(|status| matches!(status, NodeStatus::Quarantined { .. }));
-    if client.renewer.has_leases() || !may_be_new {
+    if client.renewer.has_locks() || !may_be_new {
         return false;
     }
     let (seen, failures) = bootstrap_each(client, Mode::DryRun).await;
@@ -287,7 +287,7 @@ async fn try_bootstrap(client: &Client) -> Result<(), Error> {
     if done_before >= client.nodes.quorum() {
         return Ok(());
     }
-    if client.renewer.has_leases() {
+    if client.renewer.has_locks() {
         let in_use = || Failure::with_source(NodeErrorKind::InUse, "this handle holds a lock");
         let nodes = client.nodes.list.iter();
         failures = nodes.map(|node| NodeError::new(node.name(), in_use())).collect();

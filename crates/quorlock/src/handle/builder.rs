@@ -29,7 +29,7 @@ use crate::redis_node::{
 };
 use crate::runtime::Entropy;
 use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
-use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
+use crate::runtime::event_loop::{ConnectionTask, EventLoop};
 use crate::runtime::own_thread::RuntimeThread;
 #[cfg(feature = "_tls")]
 use std::path::PathBuf;
@@ -636,7 +636,7 @@ impl Builder {
             .map_err(|source| Error::NoThread { source: Arc::new(source) })?;
         let redlock = self.spawner(Arc::<RuntimeThread>::clone(&thread)).build()?;
         // A forked process lacks the thread, even if the handle has not connected yet.
-        redlock.client.nodes.coalescer.home().enter();
+        redlock.client.nodes.connection_task.process().enter();
         Ok((redlock, thread))
     }
 
@@ -681,8 +681,8 @@ impl Builder {
         let servers = Arc::new(Servers::default());
         let other_records = Arc::new(OtherRecords::new(names.clone()));
         let time_limit = settings.time_limit_for(settings.validity(settings.ttl)?);
-        let coalescer = WriteCoalescer::default();
-        let services = Arc::new(EventLoop::new(Arc::clone(&spawner), coalescer.clone()));
+        let connection_task = ConnectionTask::default();
+        let services = Arc::new(EventLoop::new(Arc::clone(&spawner), connection_task.clone()));
         let connected = |(index, (address, name)): (usize, (Address, String))| -> Box<dyn Node> {
             let checker = expected.clone().map(|expected| Checker {
                 expected: ExpectedMembership { is_group: address.is_group(), ..expected },
@@ -713,7 +713,7 @@ impl Builder {
         let own = addresses.into_iter().zip(names).enumerate();
         let list = nodes.unwrap_or_else(|| own.map(connected).collect());
         settings.check_certify_on(list.len())?;
-        let nodes = Nodes::new(list, clock, spawner, events, coalescer);
+        let nodes = Nodes::new(list, clock, spawner, events, connection_task);
         Ok(Redlock::new(Client::new(nodes, settings, entropy, client, label, self.queues)))
     }
 }

@@ -68,7 +68,7 @@ impl Redlock {
     /// Use this after [`close`](Self::close) to find guards that outlived the shutdown. Read guards
     /// that share a lock are listed once. This method does not contact the nodes.
     pub fn held_locks(&self) -> Vec<Resources> {
-        if self.client.nodes.coalescer.home().is_forked_child() {
+        if self.client.nodes.connection_task.process().is_forked_child() {
             return Vec::new();
         }
         self.client.renewer.resources()
@@ -77,7 +77,7 @@ impl Redlock {
 
 async fn close(client: &Client, limit: Duration) -> Result<(), Error> {
     let nodes = &client.nodes;
-    if nodes.coalescer.home().is_forked_child() {
+    if nodes.connection_task.process().is_forked_child() {
         // The locks and releases belong to the parent process.
         return Ok(());
     }
@@ -107,8 +107,8 @@ async fn close(client: &Client, limit: Duration) -> Result<(), Error> {
 /// Waits until no lock is held and no attempt is waiting for replies, or until `end`.
 async fn until_unused(client: &Client, end: Instant) {
     let clock = &client.nodes.clock;
-    let coalescer = &client.nodes.coalescer;
-    let is_in_use = || coalescer.has_operations() || client.renewer.has_leases();
+    let connection_task = &client.nodes.connection_task;
+    let is_in_use = || connection_task.has_operations() || client.renewer.has_locks();
     let mut was_in_use = is_in_use();
     let mut keeps_waiting = was_in_use;
     while keeps_waiting && clock.now() < end {

@@ -20,7 +20,7 @@ use crate::quorum::settings::Settings;
 use crate::resources::Resources;
 use crate::runtime::Entropy;
 use crate::runtime::clock::{Clock, TokioSpawner};
-use crate::runtime::event_loop::WriteCoalescer;
+use crate::runtime::event_loop::ConnectionTask;
 
 impl Redlock {
     /// Creates a handle that keeps its locks in memory and needs no servers.
@@ -99,7 +99,7 @@ impl InMemory {
             self.clock(),
             Arc::new(TokioSpawner::default()),
             EventSink::default(),
-            WriteCoalescer::default(),
+            ConnectionTask::default(),
         );
         let entropy = Arc::new(entropy);
         let queues = Arc::clone(&self.queues);

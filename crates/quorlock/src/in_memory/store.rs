@@ -94,13 +94,13 @@ impl LockEntry {
     }
 
     fn until(&self) -> i64 {
-        self.grants.values().map(|lease| lease.until).max().unwrap_or_default()
+        self.grants.values().map(|grant| grant.until).max().unwrap_or_default()
     }
 
     /// Removes expired grants. Returns `false` if the entry can be deleted, because it has no
     /// grants and its fencing counter has expired.
     fn expire(&mut self, now: i64) -> bool {
-        self.grants.retain(|_, lease| now <= lease.until);
+        self.grants.retain(|_, grant| now <= grant.until);
         !self.grants.is_empty() || now <= self.counter.1
     }
 }
@@ -186,9 +186,9 @@ impl Store {
         let mut state = lock(&self.state);
         let Some(held) = state.locks.get_mut(key) else { return false };
         held.expire(now);
-        let leases =
-            held.grants.values_mut().map(|lease| std::mem::replace(&mut lease.is_lost, true));
-        if leases.filter(|was_lost| !was_lost).count() == 0 {
+        let grants =
+            held.grants.values_mut().map(|grant| std::mem::replace(&mut grant.is_lost, true));
+        if grants.filter(|was_lost| !was_lost).count() == 0 {
             return false;
         }
         let handles: Vec<_> = state.handles.iter().filter_map(Weak::upgrade).collect();
@@ -301,8 +301,8 @@ impl Keyspace {
         };
         for key in keys {
             let held = self.locks.entry(key.clone()).or_default();
-            let lease = Grant { until: now + millis(request.ttl), is_lost: false };
-            held.grants.insert(request.lock_value().into(), lease);
+            let grant = Grant { until: now + millis(request.ttl), is_lost: false };
+            held.grants.insert(request.lock_value().into(), grant);
             held.access = access;
             if let Some(number) = number {
                 held.counter = (number, now + millis(retention(request.ttl)));
@@ -319,8 +319,8 @@ impl Keyspace {
         let mut found = i64::MAX;
         for key in keys {
             let held = self.locks.get(key).filter(|held| !held.grants.is_empty());
-            match held.map(|held| held.grants.get(lock_value).filter(|lease| !lease.is_lost)) {
-                Some(Some(lease)) => found = found.min(lease.until - now),
+            match held.map(|held| held.grants.get(lock_value).filter(|grant| !grant.is_lost)) {
+                Some(Some(grant)) => found = found.min(grant.until - now),
                 Some(None) => return Reply::HeldByAnother,
                 None => return Reply::Missing,
             }
@@ -328,8 +328,8 @@ impl Keyspace {
         for key in keys {
             let Some(held) = self.locks.get_mut(key) else { continue };
             held.access = request.access;
-            if let Some(lease) = held.grants.get_mut(lock_value) {
-                lease.until = lease.until.max(now + millis(request.ttl));
+            if let Some(grant) = held.grants.get_mut(lock_value) {
+                grant.until = grant.until.max(now + millis(request.ttl));
             }
             if request.fence.is_some() {
                 held.counter.1 = held.counter.1.max(now + millis(retention(request.ttl)));
@@ -349,9 +349,9 @@ impl Keyspace {
                 continue;
             };
             match (held.grants.get_mut(lock_value), request.verb) {
-                (Some(lease), Verb::Expire { within_ms }) => {
+                (Some(grant), Verb::Expire { within_ms }) => {
                     let within = i64::try_from(within_ms).unwrap_or(i64::MAX);
-                    lease.until = lease.until.min(now.saturating_add(within));
+                    grant.until = grant.until.min(now.saturating_add(within));
                     deleted += 1;
                 }
                 (Some(_), _) => {
@@ -438,7 +438,7 @@ fn left(until: i64, now: i64) -> Duration {
 /// Returns the holders of a lock, using only the parts of their lock values that are not secret. A
 /// client with several read locks counts as one holder.
 fn holders(key: &Name, held: &LockEntry, now: i64) -> Vec<Holder> {
-    let holder = |(lock_value, lease): (&Arc<str>, &Grant)| {
+    let holder = |(lock_value, grant): (&Arc<str>, &Grant)| {
         let mut parts = lock_value.splitn(3, ':');
         Holder {
             resource: key.as_str().to_owned(),
@@ -446,7 +446,7 @@ fn holders(key: &Name, held: &LockEntry, now: i64) -> Vec<Holder> {
             label: parts.nth(1).map(str::to_owned),
             is_this_handle: false,
             is_reader: held.access == Access::Shared,
-            left: Some(left(lease.until, now)),
+            left: Some(left(grant.until, now)),
             nodes: 1,
         }
     };

@@ -27,21 +27,21 @@ pub(crate) struct RunRequest {
     options: RequestOptions,
     kind: JobKind,
     pub(super) spec: LockSpec,
-    label: String,
+    run_id: String,
     key: Keys,
     /// Present if the request asked for its attempts to be recorded.
     history: Option<History>,
 }
 
 impl RunRequest {
-    /// Validates the request and the run ID (`label`) without contacting the nodes.
+    /// Validates the request and the run ID without contacting the nodes.
     pub(crate) fn new(
         options: RequestOptions,
-        label: String,
+        run_id: String,
         kind: JobKind,
     ) -> Result<Self, Error> {
         let (client, params) = options.clone().check()?;
-        let key = completion_record_key(&params.spec.keys, &label)?;
+        let key = completion_record_key(&params.spec.keys, &run_id)?;
         let history = options.has_history.then(|| History::new(&client));
         if let Some(history) = &history {
             params
@@ -51,7 +51,7 @@ impl RunRequest {
                 .names_as_bytes()
                 .try_for_each(|it| history.check_name(it))?;
         }
-        Ok(Self { client, options, kind, spec: params.spec, label, key, history })
+        Ok(Self { client, options, kind, spec: params.spec, run_id, key, history })
     }
 
     /// Claims the run as `run_job` does, and records the start of the work.
@@ -88,7 +88,7 @@ impl RunRequest {
 
     pub(crate) fn report_skip(&self, skip: Skip) {
         let is_held = skip == Skip::Held;
-        self.emit(|resources, label| Event::JobSkipped { resources, label, is_held });
+        self.emit(|resources, run_id| Event::JobSkipped { resources, label: run_id, is_held });
     }
 
     /// Fails if a different program has written `record`.
@@ -97,7 +97,7 @@ impl RunRequest {
         match &record.program {
             Some(program) if !own.is_empty() && program != own => Err(Error::OtherProgram {
                 resources: self.resources().clone(),
-                label: self.label.clone(),
+                label: self.run_id.clone(),
                 program: program.clone(),
             }),
             _ => Ok(()),
@@ -107,7 +107,7 @@ impl RunRequest {
     fn begin_recording(&self, plan: Option<Plan>) -> Option<Recording> {
         let history = self.history.as_ref()?;
         let name = self.resources().names().next()?;
-        Some(history.begin(name, std::process::id(), Some(&self.label), 1, plan))
+        Some(history.begin(name, std::process::id(), Some(&self.run_id), 1, plan))
     }
 
     pub(crate) fn resources(&self) -> &Resources {
@@ -116,7 +116,7 @@ impl RunRequest {
 
     /// Emits an event that is built from the job's name and run ID.
     fn emit(&self, event: impl FnOnce(Resources, String) -> Event) {
-        let event = || event(self.resources().clone(), self.label.clone());
+        let event = || event(self.resources().clone(), self.run_id.clone());
         self.client.nodes.events.emit(event);
     }
 }
@@ -125,7 +125,7 @@ impl Steps for RunRequest {
     type Skip = Skip;
 
     async fn look_up(&mut self, _: Stage) -> Result<Option<Skip>, Error> {
-        let found = find_success(&self.client, &self.spec, &self.key, &self.label).await?;
+        let found = find_success(&self.client, &self.spec, &self.key, &self.run_id).await?;
         let Some(record) = found else { return Ok(None) };
         self.check_program(&record)?;
         Ok(Some(Skip::AlreadyDone))
@@ -191,7 +191,7 @@ impl Running {
             // This branch is polled first so that the record is queued before the future can be
             // dropped. Its error is ignored, because it would prompt the caller to repeat a job
             // that has succeeded.
-            _ = guard.record_success_with(&self.request.label, self.ttl, &self.notes) => {}
+            _ = guard.record_success_with(&self.request.run_id, self.ttl, &self.notes) => {}
             _ = guard.lost() => {}
         }
         let _ = guard.release().await;
@@ -212,9 +212,9 @@ impl Running {
         }
         drop(self.recording.take().map(|recording| recording.end(ending)));
         let took = self.request.client.nodes.clock.now().saturating_duration_since(self.started);
-        self.request.emit(|resources, label| match ending {
-            Ending::Succeeded(_) => Event::JobSucceeded { resources, label, took },
-            _ => Event::JobFailed { resources, label, took },
+        self.request.emit(|resources, run_id| match ending {
+            Ending::Succeeded(_) => Event::JobSucceeded { resources, label: run_id, took },
+            _ => Event::JobFailed { resources, label: run_id, took },
         });
     }
 }

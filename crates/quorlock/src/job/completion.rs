@@ -31,7 +31,7 @@ const MAX_RECORD_TTL: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// The note that contains a record's lifetime in seconds, if it differs from [`RECORD_TTL`].
 const TTL_NOTE: &str = "ttl";
 
-/// Precedes the program name in a record. Labels cannot contain this character.
+/// Precedes the program name in a record. Client labels cannot contain this character.
 const PROGRAM_SEPARATOR: char = '\t';
 
 /// A successful run of a job, as returned by [`Redlock::successes`](crate::Redlock::successes).
@@ -63,7 +63,7 @@ impl Success {
 
     /// Parses a completion record. Any string counts as a success, including a record in a future
     /// format.
-    pub(crate) fn read(label: String, record: &str) -> Self {
+    pub(crate) fn read(run_id: String, record: &str) -> Self {
         let (run, program) = match record.split_once(PROGRAM_SEPARATOR) {
             Some((run, program)) => (run, Some(program.to_owned())),
             None => (record, None),
@@ -73,7 +73,7 @@ impl Success {
         let at = millis.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis)));
         let by = at.and_then(|_| fields.next()).map(str::to_owned);
         let notes = notes(record).map(|(name, value)| (name.to_owned(), value.to_owned()));
-        Self { label, at, by, program, notes: notes.collect() }
+        Self { label: run_id, at, by, program, notes: notes.collect() }
     }
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn record(header: &str, at: SystemTime, by: &str, program: &str) -> A
     Arc::new(record)
 }
 
-/// Returns the key of the completion record for the run ID `label`.
+/// Returns the key of the completion record for `run_id`.
 ///
 /// The key consists of a prefix, the lock key, a space and the run ID. Run IDs cannot contain
 /// whitespace, so the last space always marks the end of the lock key.
@@ -125,23 +125,23 @@ pub(crate) fn record(header: &str, at: SystemTime, by: &str, program: &str) -> A
 /// # Errors
 ///
 /// Fails if the run ID is invalid or the lock has more than one name.
-pub(crate) fn completion_record_key(lock: &Keys, label: &str) -> Result<Keys, InvalidInput> {
+pub(crate) fn completion_record_key(lock: &Keys, run_id: &str) -> Result<Keys, InvalidInput> {
     let is_separator = |char: char| char.is_whitespace() || char.is_control();
-    if !(1..=MAX_LABEL_BYTES).contains(&label.len()) || label.contains(is_separator) {
-        return Err(InvalidInput::SuccessLabel { label: label.to_owned() });
+    if !(1..=MAX_LABEL_BYTES).contains(&run_id.len()) || run_id.contains(is_separator) {
+        return Err(InvalidInput::SuccessLabel { label: run_id.to_owned() });
     }
-    record_key(lock, label)
+    record_key(lock, run_id)
 }
 
 /// Takes the place of the run ID in the key of a scheduled job's latest run. No run ID ends with a
 /// space. The key shares the prefix of completion records, because an existing ACL may allow no other.
 pub(super) const LATEST_RUN_SUFFIX: &str = "latest ";
 
-/// Like [`completion_record_key`], but does not validate `label`.
-pub(super) fn record_key(lock: &Keys, label: &str) -> Result<Keys, InvalidInput> {
+/// Like [`completion_record_key`], but does not validate `run_id`.
+pub(super) fn record_key(lock: &Keys, run_id: &str) -> Result<Keys, InvalidInput> {
     match lock.as_slice() {
         [key] => {
-            Ok(lock.auxiliary_key(key.between(COMPLETION_RECORD_PREFIX, &format!(" {label}"))))
+            Ok(lock.auxiliary_key(key.between(COMPLETION_RECORD_PREFIX, &format!(" {run_id}"))))
         }
         keys => Err(InvalidInput::SeveralJobs { count: keys.len() }),
     }
@@ -424,9 +424,9 @@ mod tests {
         assert_eq!(records.count(), 2, "resending is left to the connection");
     }
 
-    fn key_for(names: &[&str], label: &str) -> Result<String, InvalidInput> {
+    fn key_for(names: &[&str], run_id: &str) -> Result<String, InvalidInput> {
         let lock = Keys::parse(names.into(), "lock:").unwrap();
-        completion_record_key(&lock, label).map(|keys| keys.as_slice()[0].as_str().to_owned())
+        completion_record_key(&lock, run_id).map(|keys| keys.as_slice()[0].as_str().to_owned())
     }
 
     #[test]
@@ -483,10 +483,10 @@ mod tests {
         assert_eq!(key_for(&["a b"], "2026-12").unwrap(), "quorlock:done:lock:a b 2026-12");
         let longest = "ü".repeat(MAX_LABEL_BYTES / 2);
         assert!(key_for(&["a"], &longest).is_ok());
-        for label in ["", " ", "a b", "a\u{a0}b", "a\nb", "\0", &format!("{longest}x")] {
+        for run_id in ["", " ", "a b", "a\u{a0}b", "a\nb", "\0", &format!("{longest}x")] {
             assert_eq!(
-                key_for(&["a"], label),
-                Err(InvalidInput::SuccessLabel { label: label.to_owned() })
+                key_for(&["a"], run_id),
+                Err(InvalidInput::SuccessLabel { label: run_id.to_owned() })
             );
         }
         assert_eq!(key_for(&["a", "b"], "2026"), Err(InvalidInput::SeveralJobs { count: 2 }));

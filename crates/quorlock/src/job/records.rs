@@ -21,11 +21,12 @@ use crate::resources::{Keys, Resources};
 use crate::runtime::clock::saturating_add;
 
 impl Redlock {
-    /// Returns the completion records of the job `name` for the run IDs in `labels`.
+    /// Returns the completion records of the job `name` for `run_ids`.
     ///
-    /// Records are written by [`run_job`](crate::LockRequest::run_job) and [`Guard::record_success`],
-    /// and are kept for 35 days, although scheduled jobs can use another period. They are returned
-    /// in the order of `labels`, and run IDs without a record are omitted.
+    /// Records are written by [`run_job`](crate::LockRequest::run_job) and
+    /// [`Guard::record_success`], and are kept for 35 days, although scheduled jobs can use another
+    /// period. They are returned in the order of `run_ids`, and run IDs without a record are
+    /// omitted.
     ///
     /// This method does not acquire the lock. A record counts if any one node has it, and it is
     /// copied to nodes that are missing it.
@@ -49,25 +50,26 @@ impl Redlock {
     /// ```no_run
     /// # async fn example(redlock: quorlock::Redlock) -> Result<(), quorlock::Error> {
     /// for success in redlock.successes("report", ["2026-11", "2026-12"]).await? {
-    ///     println!("{} was sent by {:?}", success.label, success.by);
+    ///     println!("{} was sent by {:?}", success.run_id(), success.by);
     /// }
     /// # Ok(()) }
     /// ```
     pub fn successes<L: Into<String>>(
         &self,
         name: impl Into<Resources>,
-        labels: impl IntoIterator<Item = L>,
+        run_ids: impl IntoIterator<Item = L>,
     ) -> impl Future<Output = Result<Vec<Success>, Error>> + 'static {
         let client = Arc::clone(&self.client);
         let name = name.into();
-        let labels: Vec<String> = labels.into_iter().map(Into::into).collect();
+        let run_ids: Vec<String> = run_ids.into_iter().map(Into::into).collect();
         async move {
             let spec = client.settings.spec(name, None)?;
-            let with_key = |label: String| Ok((completion_record_key(&spec.keys, &label)?, label));
-            let labels: Result<Vec<_>, InvalidInput> = labels.into_iter().map(with_key).collect();
-            let labels = labels?;
+            let with_key =
+                |run_id: String| Ok((completion_record_key(&spec.keys, &run_id)?, run_id));
+            let run_ids: Result<Vec<_>, InvalidInput> = run_ids.into_iter().map(with_key).collect();
+            let run_ids = run_ids?;
             let lookups =
-                labels.iter().map(|(key, label)| find_success(&client, &spec, key, label));
+                run_ids.iter().map(|(key, run_id)| find_success(&client, &spec, key, run_id));
             Ok(try_join_all(lookups).await?.into_iter().flatten().collect())
         }
     }
@@ -132,7 +134,7 @@ impl Redlock {
 
 impl Guard {
     /// Stores a completion record, which states that the job protected by this lock has succeeded
-    /// for the run ID `label`.
+    /// for `run_id`.
     ///
     /// The call returns once a quorum of nodes has stored the record. [`Redlock::successes`] reads
     /// these records. [`LockRequest::run_job`](crate::LockRequest::run_job) uses them to skip
@@ -145,15 +147,15 @@ impl Guard {
     ///
     /// - [`Error::NoQuorum`] if too few nodes store the record within ten minutes. The record is
     ///   still sent to the other nodes when they reconnect, as long as this process is running.
-    /// - [`Error::InvalidInput`] if the lock has more than one name, or `label` is invalid.
+    /// - [`Error::InvalidInput`] if the lock has more than one name, or `run_id` is invalid.
     /// - [`Error::Lost`] if this process was forked from the process that holds the lock.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped after it has been polled, the record is still sent in the
     /// background, and [`close`](crate::Redlock::close) waits for it.
-    pub async fn record_success(&self, label: impl Into<String>) -> Result<(), Error> {
-        self.record_success_with(&label.into(), None, &[]).await
+    pub async fn record_success(&self, run_id: impl Into<String>) -> Result<(), Error> {
+        self.record_success_with(&run_id.into(), None, &[]).await
     }
 
     /// Like [`record_success`](Self::record_success), but also sets the record's lifetime and its
@@ -161,21 +163,21 @@ impl Guard {
     #[doc(hidden)]
     pub async fn record_success_with(
         &self,
-        label: &str,
+        run_id: &str,
         ttl: Option<Duration>,
         notes: &[(&str, String)],
     ) -> Result<(), Error> {
         self.check_owner()?;
-        let lease = self.held();
-        let nodes = &lease.nodes;
-        let spec = &lease.spec;
-        let key = completion_record_key(&spec.keys, label)?;
+        let held = self.held();
+        let nodes = &held.nodes;
+        let spec = &held.spec;
+        let key = completion_record_key(&spec.keys, run_id)?;
         let header = header(ttl, notes);
-        let record = record(&header, nodes.clock.wall(), &lease.owner(), &self.settings.program);
+        let record = record(&header, nodes.clock.wall(), &held.owner(), &self.settings.program);
         let recorded = completion::write(nodes, &key, record, spec.time_limit, |failures| {
             nodes.events.emit(|| Event::SuccessPending {
                 resources: spec.keys.resources().clone(),
-                label: label.to_owned(),
+                label: run_id.to_owned(),
                 failures: failures.to_vec(),
             });
         });
@@ -183,12 +185,12 @@ impl Guard {
     }
 }
 
-/// Looks up the completion record for the run ID `label`, which is stored under `key`.
+/// Looks up the completion record for `run_id`, which is stored under `key`.
 pub(crate) async fn find_success(
     client: &Client,
     spec: &LockSpec,
     key: &Keys,
-    label: &str,
+    run_id: &str,
 ) -> Result<Option<Success>, Error> {
     client.check_open()?;
     completion::connect_for_lookup(&client.nodes, spec.time_limit).await;
@@ -204,7 +206,7 @@ pub(crate) async fn find_success(
         found => found,
     };
     let found = found.map_err(|failures| lookup_error(client, spec, key, failures))?;
-    Ok(found.map(|record| Success::read(label.to_owned(), &record)))
+    Ok(found.map(|record| Success::read(run_id.to_owned(), &record)))
 }
 
 /// Returns the error for a lookup of the completion record at `key` that reached no quorum.

@@ -9,11 +9,10 @@ use crate::lock::guard::kinds::Fenced;
 use crate::quorum::fencing::FencingToken;
 
 impl LockRequest {
-    /// Runs `work` under the lock, unless it has already succeeded for the run ID `label` on any
-    /// host.
+    /// Runs `work` under the lock, unless it has already succeeded for `run_id` on any host.
     ///
     /// Use this for a job that should succeed once per date, month or version. The lock name
-    /// identifies the job, and `label` identifies the run. The [`JobOutcome`] contains the output
+    /// identifies the job, and `run_id` identifies the run. The [`JobOutcome`] contains the output
     /// of `work`, or says that the job was skipped.
     ///
     /// Only one host runs the job at a time. If `work` returns an error or its host dies, the next
@@ -83,10 +82,10 @@ impl LockRequest {
     /// ```
     pub async fn run_job<T, E>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<JobOutcome<T, E>, Error> {
-        let request = RunRequest::new(self.options, label.into(), JobKind::Lock)?;
+        let request = RunRequest::new(self.options, run_id.into(), JobKind::Lock)?;
         run(request.begin().await?, |_| Ok(work)).await
     }
 
@@ -111,17 +110,17 @@ impl LockRequest {
     #[deprecated(note = "use `run_job`, whose outcome cannot be ignored by accident")]
     pub async fn run_once<T, E>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<Option<Result<T, E>>, Error> {
-        let request = RunRequest::new(self.options, label.into(), JobKind::RunOnce)?;
+        let request = RunRequest::new(self.options, run_id.into(), JobKind::RunOnce)?;
         run(request.begin().await?, |_| Ok(work)).await.map(JobOutcome::into_nested)
     }
 }
 
 impl TryLockRequest {
-    /// Runs `work` under the lock, unless it has already succeeded for the run ID `label` on any
-    /// host, or another client holds the lock.
+    /// Runs `work` under the lock, unless it has already succeeded for `run_id` on any host, or
+    /// another client holds the lock.
     ///
     /// This is like [`LockRequest::run_job`], but it returns [`JobOutcome::Held`] instead of
     /// waiting for the holder. It therefore does not take over if the holder fails, so call it
@@ -139,17 +138,17 @@ impl TryLockRequest {
     /// Cancellation has the same effect as for [`LockRequest::run_job`].
     pub async fn run_job<T, E>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<JobOutcome<T, E>, Error> {
-        let request = RunRequest::new(self.options, label.into(), JobKind::TryLock)?;
+        let request = RunRequest::new(self.options, run_id.into(), JobKind::TryLock)?;
         run(request.begin().await?, |_| Ok(work)).await
     }
 }
 
 impl Fenced<LockRequest> {
     /// Runs `work` with the lock's fencing token, unless it has already succeeded for the run ID
-    /// `label` on any host.
+    /// `run_id` on any host.
     ///
     /// See [`LockRequest::run_job`] for details.
     ///
@@ -162,13 +161,13 @@ impl Fenced<LockRequest> {
     /// Cancellation has the same effect as for [`LockRequest::run_job`].
     pub async fn run_job<T, E, F>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl FnOnce(FencingToken) -> F,
     ) -> Result<JobOutcome<T, E>, Error>
     where
         F: Future<Output = Result<T, E>>,
     {
-        let request = RunRequest::new(self.plain.options.fenced(), label.into(), JobKind::Lock)?;
+        let request = RunRequest::new(self.plain.options.fenced(), run_id.into(), JobKind::Lock)?;
         run_fenced(request, work).await
     }
 
@@ -187,20 +186,21 @@ impl Fenced<LockRequest> {
     #[deprecated(note = "use `run_job`, whose outcome cannot be ignored by accident")]
     pub async fn run_once<T, E, F>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl FnOnce(FencingToken) -> F,
     ) -> Result<Option<Result<T, E>>, Error>
     where
         F: Future<Output = Result<T, E>>,
     {
-        let request = RunRequest::new(self.plain.options.fenced(), label.into(), JobKind::RunOnce)?;
+        let request =
+            RunRequest::new(self.plain.options.fenced(), run_id.into(), JobKind::RunOnce)?;
         run_fenced(request, work).await.map(JobOutcome::into_nested)
     }
 }
 
 impl Fenced<TryLockRequest> {
     /// Runs `work` with the lock's fencing token, unless it has already succeeded for the run ID
-    /// `label` on any host, or another client holds the lock.
+    /// `run_id` on any host, or another client holds the lock.
     ///
     /// See [`TryLockRequest::run_job`] for details.
     ///
@@ -213,13 +213,14 @@ impl Fenced<TryLockRequest> {
     /// Cancellation has the same effect as for [`LockRequest::run_job`].
     pub async fn run_job<T, E, F>(
         self,
-        label: impl Into<String>,
+        run_id: impl Into<String>,
         work: impl FnOnce(FencingToken) -> F,
     ) -> Result<JobOutcome<T, E>, Error>
     where
         F: Future<Output = Result<T, E>>,
     {
-        let request = RunRequest::new(self.plain.options.fenced(), label.into(), JobKind::TryLock)?;
+        let request =
+            RunRequest::new(self.plain.options.fenced(), run_id.into(), JobKind::TryLock)?;
         run_fenced(request, work).await
     }
 }
@@ -232,11 +233,11 @@ impl Fenced<TryLockRequest> {
 /// Returns the same errors as [`LockRequest::run_job`].
 pub async fn run_job_with_policy<T, E>(
     request: LockRequest,
-    label: String,
+    run_id: String,
     policy: Policy,
     work: impl Future<Output = Result<T, E>>,
 ) -> Result<JobOutcome<T, E>, Error> {
-    let request = RunRequest::new(request.options, label, JobKind::Lock)?;
+    let request = RunRequest::new(request.options, run_id, JobKind::Lock)?;
     run(request.begin_with(policy).await?, |_| Ok(work)).await
 }
 

@@ -18,7 +18,7 @@
 //! |---|---|
 //! | Encoding `SET name VALUE NX PX ttl` | `redis_node/protocol/command.rs` |
 //! | Counting the majority | `Tally` in `quorum/verdict.rs` |
-//! | Subtracting the clock drift from the TTL | `Validity` in `quorum/spec.rs` |
+//! | Subtracting the clock drift from the TTL | `Validity` in `quorum/validity.rs` |
 //! | Deleting the keys | [`Undo`] for a failed round, and `release.rs` for a held lock |
 //!
 //! A *fenced* attempt, which also obtains a fencing token, may need a second request. Each node

@@ -1,8 +1,8 @@
 //! The state that all clones of a handle share.
 //!
 //! This includes the nodes, the settings, the wait queues and the shared read locks. Tasks that
-//! read the same names share a lease and the attempt to acquire it. The nodes therefore see a
-//! single reader, no matter how many tasks are reading.
+//! read the same names share a lock and the attempt to acquire it. The nodes therefore see a single
+//! reader, no matter how many tasks are reading.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -18,7 +18,7 @@ use crate::error::{Error, NodeError};
 use crate::holders::{Holders, Listing};
 use crate::lock::guard::Guard;
 use crate::lock::hold::renewer::{AutoExtend, Renewer};
-use crate::lock::hold::{HeldLease, no_quorum};
+use crate::lock::hold::{HeldLock, no_quorum};
 use crate::lock::wait::local_queue::LocalQueues;
 use crate::lock::wait::slots::Slots;
 use crate::lock::wait::timing::{AverageRoundTrip, SlowNodes};
@@ -121,7 +121,11 @@ impl Client {
         if self.closing.is_closed() {
             return Err(Error::Closed);
         }
-        if self.nodes.coalescer.home().is_forked_child() { Err(Error::Forked) } else { Ok(()) }
+        if self.nodes.connection_task.process().is_forked_child() {
+            Err(Error::Forked)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the request timeout for the default TTL.
@@ -150,25 +154,21 @@ impl Client {
         Arc::new(LockValue::new(self.id, self.entropy.bytes()).labelled(self.label.clone()))
     }
 
-    /// Registers a lease that is held as of `now` with the renewal task, and returns its guard.
+    /// Registers a lock that is held as of `now` with the renewal task, and returns its guard.
     pub(crate) fn new_guard(
         &self,
-        lease: Arc<HeldLease>,
+        held: Arc<HeldLock>,
         auto_extend: AutoExtend,
         now: Instant,
     ) -> Guard {
         // Record which process owns the lock, because a forked child gets a copy of the guard.
-        let owner = self.nodes.coalescer.home().owner();
-        Guard::new(
-            self.renewer.register(lease, auto_extend, now),
-            Arc::clone(&self.settings),
-            owner,
-        )
+        let owner = self.nodes.connection_task.process().owner();
+        Guard::new(self.renewer.register(held, auto_extend, now), Arc::clone(&self.settings), owner)
     }
 
-    /// Creates another guard for a shared lease. [`HeldLease::join`] must already have counted it.
-    pub(crate) fn share_guard(&self, held: Arc<HeldLease>) -> Guard {
-        let owner = self.nodes.coalescer.home().owner();
+    /// Creates another guard for a shared lock. [`HeldLock::join`] must already have counted it.
+    pub(crate) fn share_guard(&self, held: Arc<HeldLock>) -> Guard {
+        let owner = self.nodes.connection_task.process().owner();
         Guard::new(self.renewer.share(held), Arc::clone(&self.settings), owner)
     }
 
@@ -210,7 +210,7 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        if self.nodes.coalescer.home().is_forked_child() {
+        if self.nodes.connection_task.process().is_forked_child() {
             // Leak the shared state instead of dropping it. Another thread may have held one of its
             // mutexes at the time of the fork, and that mutex is never unlocked in the child.
             std::mem::forget(Arc::clone(&self.nodes));
@@ -225,7 +225,7 @@ pub(crate) struct SharedReadSettings {
     pub(crate) ttl: Duration,
     pub(crate) max_hold: Option<Duration>,
     pub(crate) auto_extend: AutoExtend,
-    /// The runtime that drives the attempt and renews the lease. Both stop if it shuts down.
+    /// The runtime that drives the attempt and renews the lock. Both stop if it shuts down.
     pub(crate) runtime: Option<Id>,
 }
 
@@ -234,7 +234,7 @@ pub(crate) type SharedAttempt = Shared<AttemptFuture>;
 
 type AttemptFuture = BoxFuture<'static, Result<Arc<SharedGuard>, SharedFailure>>;
 
-/// Keeps the lease from a successful shared attempt alive until every waiting task has its guard.
+/// Keeps the lock from a successful shared attempt alive until every waiting task has its guard.
 pub(crate) struct SharedGuard(Mutex<Option<Guard>>);
 
 impl SharedGuard {
@@ -247,11 +247,11 @@ impl SharedGuard {
         self.0.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn lease(&self) -> Option<Arc<HeldLease>> {
-        lock(&self.0).as_ref().and_then(|guard| guard.lease().upgrade())
+    pub(crate) fn held(&self) -> Option<Arc<HeldLock>> {
+        lock(&self.0).as_ref().and_then(|guard| guard.weak_held().upgrade())
     }
 
-    /// Drops the original guard, so that tasks that are not being polled cannot keep the lease
+    /// Drops the original guard, so that tasks that are not being polled cannot keep the lock
     /// alive.
     pub(crate) fn release(&self) {
         let guard = lock(&self.0).take();
@@ -279,17 +279,17 @@ pub(crate) enum SharedFailure {
 /// The state shared by tasks that read the same names with the same settings.
 pub(crate) struct SharedRead {
     common: SharedReadSettings,
-    /// The most recent lease, and the deadline for other tasks to join it.
-    pub(crate) lease: Option<(Weak<HeldLease>, Instant)>,
+    /// The most recent lock, and the deadline for other tasks to join it.
+    pub(crate) held: Option<(Weak<HeldLock>, Instant)>,
     /// The attempt in progress, with its start time and the time at which it times out.
     pub(crate) attempt: Option<(WeakShared<AttemptFuture>, Instant, Instant)>,
 }
 
 impl SharedRead {
     fn is_unused(&self) -> bool {
-        let has_lease = self.lease.as_ref().is_some_and(|(lease, _)| lease.strong_count() > 0);
+        let has_lock = self.held.as_ref().is_some_and(|(held, _)| held.strong_count() > 0);
         let has_attempt = self.attempt.as_ref().is_some_and(|(it, ..)| it.upgrade().is_some());
-        !has_lease && !has_attempt
+        !has_lock && !has_attempt
     }
 }
 
@@ -324,7 +324,7 @@ impl Reads {
         let index = of_keys.iter().position(|reading| reading.common == common);
         let index = index.unwrap_or_else(|| {
             of_keys.retain(|reading| !reading.is_unused());
-            of_keys.push(SharedRead { common, lease: None, attempt: None });
+            of_keys.push(SharedRead { common, held: None, attempt: None });
             of_keys.len() - 1
         });
         f(&mut of_keys[index])

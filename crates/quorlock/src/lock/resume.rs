@@ -8,12 +8,12 @@ use crate::lock::client::Client;
 use crate::lock::connect::connect_until;
 use crate::lock::guard::Guard;
 use crate::lock::hold::renewer::AutoExtend;
-use crate::lock::hold::{Acquired, HeldLease};
+use crate::lock::hold::{Acquired, HeldLock};
 use crate::lock::lease::Lease;
 use crate::lock::release::ReleaseReport;
 use crate::observe::Event;
 use crate::quorum::node::INITIAL_CONNECT_TIMEOUT;
-use crate::quorum::spec::Validity;
+use crate::quorum::validity::Validity;
 use crate::runtime::clock::saturating_add;
 
 /// Resumes a transferred lease. The guard is returned only after a quorum has renewed it.
@@ -59,7 +59,7 @@ pub(crate) async fn release_lease(client: &Client, lease: &Lease) -> Result<Rele
 }
 
 /// Reconstructs the lease as if this process had acquired it and not yet renewed it.
-async fn adopt(client: &Client, lease: &Lease) -> Result<(HeldLease, Validity), Error> {
+async fn adopt(client: &Client, lease: &Lease) -> Result<(HeldLock, Validity), Error> {
     client.check_open()?;
     connect_until(client, client.nodes.quorum(), None).await;
     let nodes = &client.nodes;
@@ -77,7 +77,7 @@ async fn adopt(client: &Client, lease: &Lease) -> Result<(HeldLease, Validity), 
     let acquired = Acquired::continued(&lease.lock_value, now, until, nodes.all());
     let acquired = Acquired { fencing: lease.fencing, ..acquired };
     let max_hold = lease.hold_until.map(left);
-    let held = HeldLease::new(nodes, spec, acquired, max_hold, &client.entropy);
+    let held = HeldLock::new(nodes, spec, acquired, max_hold, &client.entropy);
     held.note_key_ttl(lease.longest_key_ttl);
     Ok((held, validity))
 }

@@ -16,10 +16,11 @@ use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, NodeRequest, Packed, Reply, Verb};
 use crate::quorum::node::{Node, ReplyTo};
 use crate::quorum::queue::{Claimant, QueueState};
-use crate::quorum::spec::{LockSpec, Validity};
+use crate::quorum::spec::LockSpec;
+use crate::quorum::validity::Validity;
 use crate::resources::Keys;
 use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
-use crate::runtime::event_loop::WriteCoalescer;
+use crate::runtime::event_loop::ConnectionTask;
 use crate::runtime::lock;
 
 /// A successful reply to a renewal, with enough TTL left that the node's clock is not suspected of
@@ -144,7 +145,7 @@ pub(crate) fn nodes(count: usize) -> (Arc<Nodes>, Vec<Arc<Scripted>>) {
     let clock = Arc::new(SystemClock);
     let spawner = Arc::new(TokioSpawner::default());
     let nodes =
-        Nodes::new(list.collect(), clock, spawner, EventSink::default(), WriteCoalescer::default());
+        Nodes::new(list.collect(), clock, spawner, EventSink::default(), ConnectionTask::default());
     (Arc::new(nodes), scripted)
 }
 

@@ -1,7 +1,7 @@
 //! The requests that a client sends to a node ([`NodeRequest`]) and the replies to them
 //! ([`Reply`]).
 //!
-//! Three verbs remove lock keys. `Release` ends a lease that the client held, `Undo` rolls back a
+//! Three verbs remove lock keys. `Release` ends a lock that the client held, `Undo` rolls back a
 //! failed attempt, and `Expire` is a release that takes effect after a delay.
 
 use std::sync::{Arc, OnceLock};
@@ -29,14 +29,14 @@ pub enum Verb {
     /// Extends all keys if they all contain the lock value. This never shortens a key's TTL.
     Extend,
     /// Restores the keys on a node that does not have them. This is sent only after a quorum has
-    /// confirmed the lease.
+    /// confirmed the lock.
     Repair,
-    /// Deletes every key of the lease that still contains the lock value.
+    /// Deletes every key of the lock that still contains the lock value.
     Release,
     /// Rolls back a failed attempt by deleting its keys, some of which may never have been set. The
     /// reply reports who holds the keys instead.
     Undo,
-    /// Releases a lease that other clients must not acquire yet. Instead of being deleted, each key
+    /// Releases a lock that other clients must not acquire yet. Instead of being deleted, each key
     /// that contains the lock value is left to expire.
     Expire {
         /// The maximum remaining lifetime of the keys, in milliseconds. A key that would expire
@@ -86,9 +86,10 @@ pub enum Verb {
     /// Writes a completion record with `SET key record PX ttl`.
     WriteRecord,
     /// Like `WriteRecord`, but for a record that each holder of a lock changes. A late copy would
-    /// overwrite a newer record, so it is not resent after a rejection or once the lease has expired.
+    /// overwrite a newer record, so it is not resent after a rejection or once the lock has
+    /// expired.
     UpdateRecord {
-        /// The remaining validity of the writer's lease.
+        /// The remaining validity of the writer's lock.
         within_ms: u64,
     },
 }
@@ -161,7 +162,7 @@ pub enum Fence {
         to: u64,
     },
     /// Raises the counters to at least this fencing token. Used with [`Verb::Extend`] and
-    /// [`Verb::Repair`] for a fenced lease.
+    /// [`Verb::Repair`] for a fenced lock.
     Lift(u64),
 }
 

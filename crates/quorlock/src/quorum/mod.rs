@@ -25,6 +25,7 @@ pub(crate) mod retakes;
 pub(crate) mod retry;
 pub(crate) mod settings;
 pub(crate) mod spec;
+pub(crate) mod validity;
 pub(crate) mod verdict;
 
 use std::future::poll_fn;
@@ -47,7 +48,7 @@ use crate::holders::{Listing, Reports};
 use crate::observe::EventSink;
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
-use crate::runtime::event_loop::WriteCoalescer;
+use crate::runtime::event_loop::ConnectionTask;
 
 /// The configured nodes, along with the clock and other services that every round needs.
 #[derive(Debug)]
@@ -58,7 +59,7 @@ pub(crate) struct Nodes {
     pub(crate) events: EventSink,
     /// Batches the writes of concurrent rounds. It is shared with the task that drives the handle's
     /// connections (`runtime/event_loop.rs`).
-    pub(crate) coalescer: WriteCoalescer,
+    pub(crate) connection_task: ConnectionTask,
     pub(crate) names: Arc<[Arc<str>]>,
     /// Tells the renewal task to restore the keys of a held lock on the nodes that lack them.
     pub(crate) on_gap: Option<OnGap>,
@@ -71,7 +72,7 @@ impl Nodes {
         clock: Arc<dyn Clock>,
         spawner: Arc<dyn Spawner>,
         events: EventSink,
-        coalescer: WriteCoalescer,
+        connection_task: ConnectionTask,
     ) -> Self {
         let names = list.iter().map(|node| Arc::clone(node.name())).collect();
         Self {
@@ -79,7 +80,7 @@ impl Nodes {
             clock,
             spawner,
             events,
-            coalescer,
+            connection_task,
             names,
             on_gap: None,
             retakes: Arc::default(),
@@ -100,7 +101,7 @@ impl Nodes {
 
     /// Returns the error for a request that failed on node `index`.
     fn error(&self, index: usize, mut failure: Failure) -> NodeError {
-        if failure.is_unexplained_disconnect() && self.coalescer.has_just_shut_down() {
+        if failure.is_unexplained_disconnect() && self.connection_task.has_just_shut_down() {
             let reason = "the runtime that served the handle's connections has shut down";
             failure =
                 Failure::with_source(failure.kind(), Cause::RuntimeEnded.described_as(reason));
@@ -136,7 +137,7 @@ impl Nodes {
         if is_awaited {
             // While several operations are waiting for replies, their requests are written
             // together.
-            self.coalescer.begin_operation();
+            self.connection_task.begin_operation();
         }
         Broadcast { nodes: Arc::clone(self), inbox, is_awaited }
     }
@@ -284,7 +285,7 @@ pub(crate) struct Gathered<T> {
 pub(crate) struct Broadcast {
     nodes: Arc<Nodes>,
     inbox: Arc<Inbox>,
-    /// Whether this round counts as a waiting operation in the [`WriteCoalescer`].
+    /// Whether this round counts as a waiting operation in the [`ConnectionTask`].
     is_awaited: bool,
 }
 
@@ -368,7 +369,7 @@ impl Broadcast {
 impl Drop for Broadcast {
     fn drop(&mut self) {
         if self.is_awaited {
-            self.nodes.coalescer.end_operation();
+            self.nodes.connection_task.end_operation();
         }
         self.inbox.close(self.nodes.on_gap.as_ref().filter(|_| self.is_awaited));
     }

@@ -304,7 +304,7 @@ pub(crate) enum WakePolicy {
 /// block. Spawning a task for late replies instead would add considerably to the cost of a renewal.
 pub(crate) type OnReply = Arc<dyn Fn(usize, Reply) + Send + Sync>;
 
-/// A callback for gaps. A gap is a node that does not hold a lease although a quorum does. The
+/// A callback for gaps. A gap is a node that does not hold a lock although a quorum does. The
 /// callback runs on the event loop, so it must not block.
 #[derive(Clone)]
 pub(crate) struct OnGap(pub(crate) Arc<dyn Fn(&LockValue) + Send + Sync>);
@@ -428,7 +428,7 @@ impl Inbox {
         drop(state);
         for (index, reply) in &arrived {
             // There is no need to call `on_gap`: the renewal task checks for gaps when it takes
-            // over the new lease.
+            // over the new lock.
             self.note_late(*index, reply);
         }
         drop(waiter);

@@ -10,7 +10,8 @@ use crate::quorum::membership::{
 };
 use crate::quorum::message::Access;
 use crate::quorum::retry::Retry;
-use crate::quorum::spec::{DEFAULT_DRIFT_FACTOR, LockSpec, Validity, check_drift_factor};
+use crate::quorum::spec::LockSpec;
+use crate::quorum::validity::{DEFAULT_DRIFT_FACTOR, Validity, check_drift_factor};
 use crate::quorum::verdict::quorum;
 use crate::resources::{Keys, Resources};
 

@@ -190,7 +190,7 @@ impl RedisNode {
             group,
             connector: parts.connector,
             credentials,
-            coalescer: parts.services.coalescer().clone(),
+            connection_task: parts.services.connection_task().clone(),
             subscription: OnceLock::new(),
             first_attempt: OnceLock::new(),
         });

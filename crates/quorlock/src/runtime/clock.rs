@@ -275,7 +275,7 @@ impl SuspensionTracker {
     ///
     /// The clock that has advanced the most since the previous reading is taken as correct. Setting
     /// the wall clock forward therefore counts as a suspension, which is safe because it only
-    /// shortens leases. Setting it back has no effect.
+    /// shortens locks. Setting it back has no effect.
     pub(crate) fn update(&mut self, now: Reading, reread_timer: impl FnOnce() -> u64) -> u64 {
         let Reading { timer, boot, wall } = self.last;
         let boot_elapsed = now.boot.zip(boot).map(|(now, then)| now.saturating_sub(then));

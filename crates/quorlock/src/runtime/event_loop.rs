@@ -42,7 +42,7 @@ type Service = BoxFuture<'static, ()>;
 pub(crate) struct EventLoop {
     spawner: Arc<dyn Spawner>,
     arrivals: Arc<Mutex<Arrivals>>,
-    coalescer: WriteCoalescer,
+    connection_task: ConnectionTask,
 }
 
 /// Services that have been added but not yet picked up by the task.
@@ -54,12 +54,12 @@ struct Arrivals {
 }
 
 impl EventLoop {
-    pub(crate) fn new(spawner: Arc<dyn Spawner>, coalescer: WriteCoalescer) -> Self {
-        Self { spawner, arrivals: Arc::default(), coalescer }
+    pub(crate) fn new(spawner: Arc<dyn Spawner>, connection_task: ConnectionTask) -> Self {
+        Self { spawner, arrivals: Arc::default(), connection_task }
     }
 
-    pub(crate) fn coalescer(&self) -> &WriteCoalescer {
-        &self.coalescer
+    pub(crate) fn connection_task(&self) -> &ConnectionTask {
+        &self.connection_task
     }
 
     /// Runs `service` in the background until it completes or panics, or the task's runtime shuts
@@ -75,10 +75,10 @@ impl EventLoop {
             }
             None => {
                 arrivals.task = Some(Waker::noop().clone());
-                self.coalescer.home().enter();
+                self.connection_task.process().enter();
                 drop(arrivals);
-                let task = Task::new(Arc::clone(&self.arrivals), self.coalescer.clone());
-                self.coalescer.task().spawn(&*self.spawner, Box::pin(task));
+                let task = Task::new(Arc::clone(&self.arrivals), self.connection_task.clone());
+                self.connection_task.movable().spawn(&*self.spawner, Box::pin(task));
             }
         }
     }
@@ -90,7 +90,7 @@ struct Task {
     arrivals: Arc<Mutex<Arrivals>>,
     services: Vec<Option<Running>>,
     woken: Arc<Woken>,
-    coalescer: WriteCoalescer,
+    connection_task: ConnectionTask,
     /// Whether the next poll is the write phase of an iteration. See the module documentation.
     is_write_phase: bool,
     is_finished: bool,
@@ -128,10 +128,17 @@ impl Wake for ServiceWaker {
 }
 
 impl Task {
-    fn new(arrivals: Arc<Mutex<Arrivals>>, coalescer: WriteCoalescer) -> Self {
+    fn new(arrivals: Arc<Mutex<Arrivals>>, connection_task: ConnectionTask) -> Self {
         let services = Vec::new();
         let woken = Arc::default();
-        Self { arrivals, services, woken, coalescer, is_write_phase: false, is_finished: false }
+        Self {
+            arrivals,
+            services,
+            woken,
+            connection_task,
+            is_write_phase: false,
+            is_finished: false,
+        }
     }
 
     fn is_empty(&self) -> bool {
@@ -144,7 +151,7 @@ impl Task {
         let arrived = std::mem::take(&mut arrivals.services);
         if arrived.is_empty() && self.is_empty() {
             arrivals.task = None;
-            self.coalescer.home().leave();
+            self.connection_task.process().leave();
             drop(arrivals);
             self.is_finished = true;
             return Poll::Ready(());
@@ -191,22 +198,22 @@ impl Future for Task {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         // A forked child shares its parent's sockets. It must not read the parent's replies or
         // write to the sockets.
-        if self.coalescer.home().is_forked_child() {
+        if self.connection_task.process().is_forked_child() {
             return Poll::Pending;
         }
         if self.is_write_phase {
             // The services woken here are polled below, so they do not need to wake the task.
             drop(self.woken.task.take());
-            self.coalescer.begin_write_phase();
+            self.connection_task.begin_write_phase();
         } else {
-            self.coalescer.begin_iteration();
+            self.connection_task.begin_iteration();
         }
         self.woken.task.register(cx.waker());
         if self.take_arrivals(cx).is_ready() {
             return Poll::Ready(());
         }
         self.poll_services();
-        self.is_write_phase = !self.is_write_phase && self.coalescer.needs_write_phase();
+        self.is_write_phase = !self.is_write_phase && self.connection_task.needs_write_phase();
         if self.is_write_phase || self.is_empty() {
             cx.waker().wake_by_ref();
         }
@@ -226,30 +233,30 @@ impl Drop for Task {
             // Any services added since the task finished belong to the next task.
             return;
         }
-        if self.coalescer.home().is_forked_child() {
+        if self.connection_task.process().is_forked_child() {
             // Leak the sockets. Dropping them would remove them from the epoll set, which a forked
             // child shares with its parent.
             return std::mem::forget(std::mem::take(&mut self.services));
         }
-        *lock(&self.coalescer.0.shut_down_at) = Some(SystemClock.real_now());
+        *lock(&self.connection_task.0.shut_down_at) = Some(SystemClock.real_now());
         let mut arrivals = lock(&self.arrivals);
         arrivals.task = None;
-        self.coalescer.home().leave();
+        self.connection_task.process().leave();
         let never_started = std::mem::take(&mut arrivals.services);
         drop(arrivals);
         drop(never_started);
     }
 }
 
-/// Decides when connections write their requests, so that concurrent operations share system calls.
-/// The operations and the event loop share this state.
+/// The state that operations share with the task that serves the connections. It identifies the
+/// task's process, and decides when connections write, so that operations share system calls.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WriteCoalescer(Arc<CoalescerState>);
+pub(crate) struct ConnectionTask(Arc<SharedState>);
 
 #[derive(Debug, Default)]
-struct CoalescerState {
-    home: ServingProcess,
-    task: MovableTask,
+struct SharedState {
+    process: ServingProcess,
+    movable: MovableTask,
     iterations: AtomicU64,
     /// When the task was last dropped with its runtime.
     shut_down_at: Mutex<Option<Instant>>,
@@ -269,15 +276,15 @@ struct Iteration {
     deferred: Vec<Waker>,
 }
 
-impl WriteCoalescer {
+impl ConnectionTask {
     /// Returns the process that serves the connections.
-    pub(crate) fn home(&self) -> &ServingProcess {
-        &self.0.home
+    pub(crate) fn process(&self) -> &ServingProcess {
+        &self.0.process
     }
 
-    /// Returns the task that serves the connections.
-    pub(crate) fn task(&self) -> &MovableTask {
-        &self.0.task
+    /// Returns the handle that spawns the task and moves it to another worker.
+    pub(crate) fn movable(&self) -> &MovableTask {
+        &self.0.movable
     }
 
     /// Returns how often that task has run, or `None` if it never has, as with `InMemory`.
@@ -385,7 +392,7 @@ mod tests {
     async fn services_share_one_task_that_is_restarted_on_demand() {
         let spawner = Arc::new(CountingSpawner::default());
         let event_loop =
-            EventLoop::new(Arc::clone(&spawner) as Arc<dyn Spawner>, WriteCoalescer::default());
+            EventLoop::new(Arc::clone(&spawner) as Arc<dyn Spawner>, ConnectionTask::default());
         let (stop_a, gone_a) = service(&event_loop);
         let (stop_b, gone_b) = service(&event_loop);
         drop(stop_a);
@@ -406,13 +413,14 @@ mod tests {
     #[tokio::test]
     async fn if_several_operations_wait_other_tasks_run_before_anything_is_written() {
         for (operations, order) in [(1, ["write", "other"]), (2, ["other", "write"])] {
-            let coalescer = WriteCoalescer::default();
-            (0..operations).for_each(|_| coalescer.begin_operation());
-            let event_loop = EventLoop::new(Arc::new(TokioSpawner::default()), coalescer.clone());
+            let connection_task = ConnectionTask::default();
+            (0..operations).for_each(|_| connection_task.begin_operation());
+            let event_loop =
+                EventLoop::new(Arc::new(TokioSpawner::default()), connection_task.clone());
             let ran = Arc::<Mutex<Vec<&str>>>::default();
             let writes = Arc::clone(&ran);
             event_loop.run(Box::pin(poll_fn(move |cx| {
-                if coalescer.defers_write(|| true, cx.waker()) {
+                if connection_task.defers_write(|| true, cx.waker()) {
                     return Poll::Pending;
                 }
                 lock(&writes).push("write");
@@ -429,14 +437,14 @@ mod tests {
 
     #[tokio::test]
     async fn deferred_services_write_together_even_if_they_are_woken_in_between() {
-        let coalescer = WriteCoalescer::default();
-        (0..2).for_each(|_| coalescer.begin_operation());
-        let event_loop = EventLoop::new(Arc::new(TokioSpawner::default()), coalescer.clone());
+        let connection_task = ConnectionTask::default();
+        (0..2).for_each(|_| connection_task.begin_operation());
+        let event_loop = EventLoop::new(Arc::new(TokioSpawner::default()), connection_task.clone());
         let ran = Arc::<Mutex<Vec<&str>>>::default();
         for _ in 0..5 {
-            let (coalescer, writes) = (coalescer.clone(), Arc::clone(&ran));
+            let (connection_task, writes) = (connection_task.clone(), Arc::clone(&ran));
             event_loop.run(Box::pin(poll_fn(move |cx| {
-                if coalescer.defers_write(|| true, cx.waker()) {
+                if connection_task.defers_write(|| true, cx.waker()) {
                     lock(&writes).push("waits");
                 } else {
                     lock(&writes).push("writes");
@@ -461,7 +469,7 @@ mod tests {
     #[tokio::test]
     async fn a_panic_in_one_service_does_not_affect_the_others() {
         let event_loop =
-            EventLoop::new(Arc::new(TokioSpawner::default()), WriteCoalescer::default());
+            EventLoop::new(Arc::new(TokioSpawner::default()), ConnectionTask::default());
         event_loop.run(Box::pin(async { panic!("a service that panics") }));
         let (stop, mut gone) = service(&event_loop);
         tokio::task::yield_now().await;
@@ -473,7 +481,7 @@ mod tests {
     #[test]
     fn runtime_shutdown_drops_services_and_the_next_service_starts_a_new_task() {
         let event_loop =
-            EventLoop::new(Arc::new(TokioSpawner::default()), WriteCoalescer::default());
+            EventLoop::new(Arc::new(TokioSpawner::default()), ConnectionTask::default());
         let runtime = || tokio::runtime::Builder::new_current_thread().build().unwrap();
         let (_stop, gone) = runtime().block_on(async { service(&event_loop) });
         runtime().block_on(async {

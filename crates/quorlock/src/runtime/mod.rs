@@ -99,8 +99,8 @@ impl ServingProcess {
     /// code. The call is cheap compared with the ones that follow it: it is made for each lock,
     /// each dropped guard and each iteration of the event loop.
     pub(crate) fn is_forked_child(&self) -> bool {
-        let home = self.0.load(Ordering::Relaxed);
-        home != NO_PROCESS && home != process::id()
+        let serving = self.0.load(Ordering::Relaxed);
+        serving != NO_PROCESS && serving != process::id()
     }
 
     /// Returns the owner to record for a lock that this process has just acquired. This needs no
@@ -108,7 +108,7 @@ impl ServingProcess {
     pub(crate) fn owner(&self) -> Owner {
         match self.0.load(Ordering::Relaxed) {
             NO_PROCESS => Owner(process::id()),
-            home => Owner(home),
+            serving => Owner(serving),
         }
     }
 }
@@ -176,14 +176,14 @@ mod tests {
 
     #[test]
     fn a_fork_is_detected_only_while_another_process_serves_the_connections() {
-        let home = ServingProcess::default();
-        assert!(!home.is_forked_child() && !home.owner().is_forked_child());
-        home.enter();
-        assert!(!home.is_forked_child() && !home.owner().is_forked_child());
-        home.fork();
-        assert!(home.is_forked_child() && home.owner().is_forked_child());
-        home.leave();
-        assert!(!home.is_forked_child() && !home.owner().is_forked_child());
+        let serving = ServingProcess::default();
+        assert!(!serving.is_forked_child() && !serving.owner().is_forked_child());
+        serving.enter();
+        assert!(!serving.is_forked_child() && !serving.owner().is_forked_child());
+        serving.fork();
+        assert!(serving.is_forked_child() && serving.owner().is_forked_child());
+        serving.leave();
+        assert!(!serving.is_forked_child() && !serving.owner().is_forked_child());
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub(crate) struct RuntimeThread {
     runtime: Handle,
     /// Detects a fork. A forked child has a copy of this struct, but not the thread.
     #[cfg_attr(not(feature = "blocking"), expect(dead_code, reason = "only `block_on` needs it"))]
-    home: ServingProcess,
+    process: ServingProcess,
     /// Dropping this sender stops the thread.
     _end: oneshot::Sender<()>,
 }
@@ -40,9 +40,9 @@ impl RuntimeThread {
             };
         thread::Builder::new().name("quorlock".to_owned()).spawn(run)?;
         let runtime = starting.recv().map_err(io::Error::other)??;
-        let home = ServingProcess::default();
-        home.enter();
-        Ok(Arc::new(Self { runtime, home, _end: end }))
+        let process = ServingProcess::default();
+        process.enter();
+        Ok(Arc::new(Self { runtime, process, _end: end }))
     }
 
     /// Blocks the calling thread until `future` completes. Returns `None` in a forked process,
@@ -53,7 +53,7 @@ impl RuntimeThread {
     /// thread.
     #[cfg(feature = "blocking")]
     pub(crate) fn block_on<F: Future>(&self, future: F) -> Option<F::Output> {
-        if self.home.is_forked_child() {
+        if self.process.is_forked_child() {
             return None;
         }
         let _timers = self.runtime.enter();
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn a_forked_process_does_not_wait_for_a_thread_that_it_does_not_have() {
         let thread = RuntimeThread::start().unwrap();
-        thread.home.fork();
+        thread.process.fork();
         assert_eq!(thread.block_on(pending::<()>()), None);
     }
 

@@ -177,7 +177,7 @@ impl History {
     ) -> Vec<PendingReply<T>> {
         let nodes = &self.client.nodes;
         // After a fork, the connections belong to the parent process.
-        let is_forked = nodes.coalescer.home().is_forked_child();
+        let is_forked = nodes.connection_task.process().is_forked_child();
         let mut replies = Vec::new();
         for node in &nodes.list {
             let store = if is_forked { Err(NodeErrorKind::Down.into()) } else { node.history() };

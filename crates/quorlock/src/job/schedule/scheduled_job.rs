@@ -17,7 +17,7 @@ use crate::job::schedule::replica::{Replica, Started};
 use crate::job::schedule::standby::to_system_time;
 use crate::lock::guard::Guard;
 use crate::lock::guard::kinds::Fenced;
-use crate::lock::hold::HeldLease;
+use crate::lock::hold::HeldLock;
 use crate::quorum::fencing::FencingToken;
 use crate::runtime::clock::saturating_add;
 
@@ -215,7 +215,7 @@ impl ScheduledJob {
         let report = Report {
             replica: &mut self.replica,
             latest,
-            lease: guard.lease(),
+            held: guard.weak_held(),
             is_counted: false,
             has_succeeded: false,
         };
@@ -311,7 +311,7 @@ impl JobAttempt<'_> {
             scheduled_at: self.scheduled_at(),
             run_id: run_id.clone(),
             token: self.guard.token()?,
-            lease: self.guard.lease(),
+            held: self.guard.weak_held(),
         };
         // The alternate form includes the causes of an `anyhow::Error`.
         let work = async move { work(run).await.map_err(|error| format!("{error:#}")) };
@@ -371,7 +371,7 @@ pub struct JobRun {
     scheduled_at: SystemTime,
     run_id: String,
     token: FencingToken,
-    lease: Weak<HeldLease>,
+    held: Weak<HeldLock>,
 }
 
 impl JobRun {
@@ -396,20 +396,20 @@ impl JobRun {
     ///
     /// Blocking work cannot be canceled, so it should check this between its steps.
     pub fn is_valid(&self) -> bool {
-        own_lease(&self.lease).is_some_and(|lease| lease.life.is_valid())
+        own_lock(&self.held).is_some_and(|held| held.life.is_valid())
     }
 }
 
-/// Returns the lease if it still exists, unless it belongs to the parent of this forked process.
-fn own_lease(lease: &Weak<HeldLease>) -> Option<Arc<HeldLease>> {
-    lease.upgrade().filter(|lease| !lease.nodes.coalescer.home().is_forked_child())
+/// Returns the lock if it still exists, unless it belongs to the parent of this forked process.
+fn own_lock(held: &Weak<HeldLock>) -> Option<Arc<HeldLock>> {
+    held.upgrade().filter(|held| !held.nodes.connection_task.process().is_forked_child())
 }
 
 /// Tells this replica and the others how an attempt has ended, at the latest when it is dropped.
 struct Report<'a> {
     replica: &'a mut Replica,
     latest: LatestRun,
-    lease: Weak<HeldLease>,
+    held: Weak<HeldLock>,
     /// Whether the nodes count this attempt as a death.
     is_counted: bool,
     has_succeeded: bool,
@@ -434,19 +434,19 @@ impl Report<'_> {
     }
 
     fn write(&self) -> impl Future<Output = Result<(), Vec<NodeError>>> {
-        let valid_for = own_lease(&self.lease).map(|lease| lease.life.valid_for());
+        let valid_for = own_lock(&self.held).map(|held| held.life.valid_for());
         let now = self.replica.now().wall;
         self.replica.store.write(&self.latest, valid_for.unwrap_or_default(), now)
     }
 
     /// Returns `false` if another replica may have written the record since this one got the lock.
     fn may_write(&self) -> bool {
-        let Some(lease) = own_lease(&self.lease) else { return false };
+        let Some(held) = own_lock(&self.held) else { return false };
         // Reaching `max_hold` is an ordinary failure, provided that it is noticed promptly.
         let has_timed_out =
-            matches!(lease.life.lost_error(), Error::Lost { reason: LostReason::MaxHold, .. });
-        let is_prompt = |end| lease.now() <= saturating_add(end, lease.spec.time_limit);
-        lease.life.is_valid() || has_timed_out && lease.life.hold_end().is_some_and(is_prompt)
+            matches!(held.life.lost_error(), Error::Lost { reason: LostReason::MaxHold, .. });
+        let is_prompt = |end| held.now() <= saturating_add(end, held.spec.time_limit);
+        held.life.is_valid() || has_timed_out && held.life.hold_end().is_some_and(is_prompt)
     }
 }
 

@@ -16,7 +16,7 @@ use crate::lock::algorithm::AcquireFailure;
 use crate::lock::client::Client;
 use crate::lock::connect::shorten_quarantines;
 use crate::lock::guard::Guard;
-use crate::lock::hold::{Acquired, HeldLease};
+use crate::lock::hold::{Acquired, HeldLock};
 use crate::observe::Event;
 use crate::quorum::node::Node;
 use crate::quorum::verdict::NodeSet;
@@ -73,7 +73,7 @@ fn on_success(
 ) -> Guard {
     let Acquired { at, took, votes, margin, rounds, .. } = acquired;
     client.round_trip.note(took, time_limit);
-    let lease = HeldLease::new(
+    let held = HeldLock::new(
         &client.nodes,
         params.spec.clone(),
         acquired,
@@ -82,7 +82,7 @@ fn on_success(
     );
     // A slow attempt has used up part of the time until the first renewal.
     let since = if took > params.spec.time_limit { at.checked_sub(took).unwrap_or(at) } else { at };
-    let guard = client.new_guard(Arc::new(lease), params.auto_extend, since);
+    let guard = client.new_guard(Arc::new(held), params.auto_extend, since);
     client.nodes.events.emit(|| Event::Acquired {
         resources: params.spec.keys.resources().clone(),
         took,

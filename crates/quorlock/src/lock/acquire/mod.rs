@@ -25,7 +25,7 @@ use futures::future::Either;
 use self::attempt::attempt_direct;
 use self::failure::acquire_error;
 use self::retry_loop::wait_and_retry;
-use self::shared_read::{attempt_shared, has_joinable_lease};
+use self::shared_read::{attempt_shared, has_joinable_lock};
 use self::split_vote::{reply_timeout, resolve_split_vote};
 use crate::error::Error;
 use crate::holders::Holder;
@@ -36,7 +36,7 @@ use crate::lock::guard::Guard;
 use crate::lock::hold::renewer::AutoExtend;
 use crate::lock::wait::priority::check_for_waiters;
 use crate::lock::wait::slots::SlotAttempt;
-use crate::lock::wait::timing::{WaitLimit, slot};
+use crate::lock::wait::timing::{WaitLimit, backoff_unit};
 use crate::lock::wait::waiter_keys::Caller;
 use crate::quorum::message::Access;
 use crate::quorum::notice::QueueId;
@@ -140,7 +140,7 @@ pub(crate) async fn lock_or_give_up(
         Box::pin(connect_and_attempt(client, asked, started)).await
     };
     if let Some(chosen) = chosen {
-        chosen.attempt.finish(first.as_ref().ok().map(Guard::lease));
+        chosen.attempt.finish(first.as_ref().ok().map(Guard::weak_held));
     }
     match first {
         Ok(guard) => Ok(guard),
@@ -202,7 +202,7 @@ fn would_overtake(client: &Client, params: &LockParams, asked: &LockParams, now:
     }
     // A task that reads the same names twice in a row must not wait for its own first read.
     client.queues.has_waiters(params.locks(), params.spec.access, now)
-        && !has_joinable_lease(client, params, now)
+        && !has_joinable_lock(client, params, now)
 }
 
 /// Keeps a call that retakes the lock on `retaken` from starving the calls of other clients.
@@ -233,7 +233,7 @@ fn make_way_for_waiters(
 /// only request immediately.
 fn has_time_to_queue(client: &Client, params: &LockParams, round_trip: Duration) -> bool {
     let reserve = client.settings.retry.delays(round_trip, &client.entropy).shortest();
-    let least = reserve.saturating_mul(2).max(slot(round_trip).saturating_mul(6));
+    let least = reserve.saturating_mul(2).max(backoff_unit(round_trip).saturating_mul(6));
     params.wait_for.is_none_or(|limit| limit > least)
 }
 

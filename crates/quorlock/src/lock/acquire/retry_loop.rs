@@ -16,7 +16,7 @@ use crate::lock::algorithm::AcquireFailure;
 use crate::lock::client::Client;
 use crate::lock::guard::Guard;
 use crate::lock::wait::Waiter;
-use crate::lock::wait::timing::{Pacing, Timing, WaitLimit, slot, straggler_timeout};
+use crate::lock::wait::timing::{Pacing, Timing, WaitLimit, backoff_unit, straggler_timeout};
 use crate::quorum::notice::QueueId;
 use crate::quorum::repeat::StaleRetry;
 use crate::quorum::retry::Retry;
@@ -53,7 +53,7 @@ pub(super) async fn wait_and_retry(
         limit,
         delays: client.settings.retry.delays(round_trip, &client.entropy),
         entropy: &client.entropy,
-        slot: slot(round_trip),
+        backoff_unit: backoff_unit(round_trip),
         is_untried: first.is_none(),
         has_default_retry: client.settings.retry == Retry::DEFAULT,
     };
@@ -78,7 +78,7 @@ pub(super) async fn wait_and_retry(
             return Err(acquire_error(client, params, failure, Duration::ZERO));
         }
         // The first attempt of a new handle provides the first sample.
-        pacing.slot = slot(client.round_trip.average());
+        pacing.backoff_unit = backoff_unit(client.round_trip.average());
         let is_foreign = matches!(failure, AcquireFailure::ForeignKey(_));
         let timing = pacing.plan(clock.now(), failure.is_denied() || is_foreign);
         if timing.is_over {
@@ -191,7 +191,7 @@ async fn attempt_again(
     let chosen = choose_slot(client, params, free);
     let mut asked = chosen.as_ref().map_or(params, |chosen| &chosen.params).clone();
     if may_hurry {
-        let timeout = straggler_timeout(slot(client.round_trip.average()));
+        let timeout = straggler_timeout(backoff_unit(client.round_trip.average()));
         asked.split_timeout = Some(Box::new(timeout));
     }
     let outcome = make_attempt(client, &asked, time_limit, now).await;
@@ -200,7 +200,7 @@ async fn attempt_again(
         client.nodes.retakes.note_waiter(&asked.spec.keys, now);
     }
     if let Some(chosen) = chosen {
-        chosen.attempt.finish(outcome.as_ref().ok().map(Guard::lease));
+        chosen.attempt.finish(outcome.as_ref().ok().map(Guard::weak_held));
     }
     outcome
 }
@@ -265,7 +265,7 @@ async fn last_try_or_error(
 /// Returns the deadline for the nodes to report whose keys caused a denial. This is the end of
 /// the wait timeout (`end`), or later if that would leave the nodes no time to reply.
 fn report_deadline(client: &Client, params: &LockParams, end: Instant) -> Instant {
-    let timeout = slot(client.round_trip.average().saturating_mul(REPORT_ROUND_TRIPS));
+    let timeout = backoff_unit(client.round_trip.average().saturating_mul(REPORT_ROUND_TRIPS));
     // Never allow more than this lock's request timeout. The average can exceed it if it was
     // measured while the nodes were slow, by locks with a much longer TTL and request timeout.
     let timeout = timeout.min(params.spec.time_limit);
@@ -281,7 +281,7 @@ async fn holders_at(client: &Client, params: &LockParams, end: Instant) -> Vec<H
     let asked = clock.now();
     let holders = holders_for_error(client, params, end).await;
     let now = clock.now();
-    let round_trip = slot(now.saturating_duration_since(asked));
+    let round_trip = backoff_unit(now.saturating_duration_since(asked));
     let spare = end.saturating_duration_since(now).saturating_sub(round_trip);
     if spare.is_zero() || client.unless_closed(sleep(&**clock, spare)).await.is_err() {
         return holders;

@@ -1,6 +1,6 @@
-//! Lets the tasks of one handle share a read lock by joining its current lease or attempt.
+//! Lets the tasks of one handle share a read lock that it holds or is acquiring.
 //!
-//! A lease accepts new tasks for at most one request timeout, and only until the first task leaves
+//! A lock accepts new tasks for at most one request timeout, and only until the first task leaves
 //! it. After that, the next task must contact the nodes again, and they deny it if a writer is
 //! waiting. A stream of readers therefore cannot starve a writer, which waits for at most two
 //! reads: those already in progress, and those that joined them.
@@ -19,17 +19,17 @@ use crate::lock::client::{
     Client, SharedAttempt, SharedFailure, SharedGuard, SharedRead, SharedReadSettings,
 };
 use crate::lock::guard::Guard;
-use crate::lock::hold::{HeldLease, Joining};
+use crate::lock::hold::{HeldLock, Joining};
 use crate::quorum::message::Access;
 use crate::runtime::clock::saturating_add;
 
-/// A lease can be joined for at most `max_hold` divided by this number. `max_hold` counts from when
-/// the lease was acquired, so a task that joins later loses that much of it.
+/// A lock can be joined for at most `max_hold` divided by this number. `max_hold` counts from when
+/// the lock was acquired, so a task that joins later loses that much of it.
 const JOIN_WINDOW_DIVISOR: u32 = 20;
 
 /// Something that a task can join to get a read lock.
 enum Joinable {
-    Lease(Arc<HeldLease>),
+    Held(Arc<HeldLock>),
     /// An attempt in progress, with its start time and its deadline.
     Attempt(SharedAttempt, Instant, Instant),
 }
@@ -47,7 +47,7 @@ pub(crate) async fn attempt_shared(
     loop {
         let now = clock.now();
         let (attempt, began, ends) = match join_or_start(client, params, now, end) {
-            Joinable::Lease(held) => return Ok(client.share_guard(held)),
+            Joinable::Held(held) => return Ok(client.share_guard(held)),
             Joinable::Attempt(attempt, began, ends) => (attempt, began, ends),
         };
         let outcome = tokio::select! {
@@ -91,17 +91,17 @@ fn timed_out(client: &Client) -> AcquireFailure {
     AcquireFailure::NoQuorum(failures.collect())
 }
 
-/// Returns whether `params` request a read lock whose lease this handle has only just acquired.
-pub(crate) fn has_joinable_lease(client: &Client, params: &LockParams, now: Instant) -> bool {
-    let lease = |reading: &mut SharedRead| joinable_lease(reading, now);
+/// Returns whether `params` request a read lock that this handle has only just acquired.
+pub(crate) fn has_joinable_lock(client: &Client, params: &LockParams, now: Instant) -> bool {
+    let held = |reading: &mut SharedRead| joinable_lock(reading, now);
     params.spec.access == Access::Shared
         && client
             .reads
-            .with(&params.spec.keys, shared_settings(client, params), lease)
+            .with(&params.spec.keys, shared_settings(client, params), held)
             .is_some_and(|held| held.accepts_late_tasks())
 }
 
-/// Joins the handle's current lease or attempt if possible, or else starts a new attempt.
+/// Joins the handle's current lock or attempt if possible, or else starts a new attempt.
 fn join_or_start(
     client: &Arc<Client>,
     params: &LockParams,
@@ -109,10 +109,10 @@ fn join_or_start(
     end: Instant,
 ) -> Joinable {
     client.reads.with(&params.spec.keys, shared_settings(client, params), |reading| {
-        if let Some(held) = joinable_lease(reading, now)
+        if let Some(held) = joinable_lock(reading, now)
             && held.join(Joining::Late)
         {
-            return Joinable::Lease(held);
+            return Joinable::Held(held);
         }
         if let Some((attempt, began, ends)) = &reading.attempt
             && let Some(attempt) = attempt.upgrade().filter(|it| it.peek().is_none())
@@ -127,7 +127,7 @@ fn join_or_start(
     })
 }
 
-/// Returns the settings that must match for tasks to share a lease.
+/// Returns the settings that must match for tasks to share a lock.
 fn shared_settings(client: &Client, params: &LockParams) -> SharedReadSettings {
     let LockParams { max_hold, auto_extend, .. } = *params;
     let ttl = params.spec.validity.ttl();
@@ -135,7 +135,7 @@ fn shared_settings(client: &Client, params: &LockParams) -> SharedReadSettings {
     SharedReadSettings { ttl, max_hold, auto_extend, runtime }
 }
 
-/// Runs the shared attempt. If it succeeds, makes the lease available for other tasks to join.
+/// Runs the shared attempt. If it succeeds, makes the lock available for other tasks to join.
 async fn run_shared_attempt(
     client: Arc<Client>,
     params: LockParams,
@@ -148,10 +148,10 @@ async fn run_shared_attempt(
             let join_window = params.max_hold.map_or(spec.time_limit, |max_hold| {
                 spec.time_limit.min(max_hold / JOIN_WINDOW_DIVISOR)
             });
-            let lease = (guard.lease(), saturating_add(start, join_window));
+            let held = (guard.weak_held(), saturating_add(start, join_window));
             client
                 .reads
-                .with(&spec.keys, shared_settings(&client, &params), |it| it.lease = Some(lease));
+                .with(&spec.keys, shared_settings(&client, &params), |it| it.held = Some(held));
             return Ok(Arc::new(SharedGuard::new(guard)));
         }
         Err(failure) => failure,
@@ -173,16 +173,16 @@ async fn run_shared_attempt(
     })
 }
 
-/// Returns a guard for a task that awaited the shared attempt, or `None` if the lease has
-/// already been released.
+/// Returns a guard for a task that awaited the shared attempt, or `None` if the lock has already
+/// been released.
 fn claim_guard(client: &Client, won: Arc<SharedGuard>, time_limit: Duration) -> Option<Guard> {
     let won = match Arc::try_unwrap(won) {
         Ok(last) => return last.into_guard(),
         Err(won) => won,
     };
-    let held = won.lease().filter(|held| held.join(Joining::Awaited))?;
+    let held = won.held().filter(|held| held.join(Joining::Awaited))?;
     // Other tasks have yet to claim their guards. Give them one request timeout, so that a task
-    // that is never polled cannot hold the lease forever.
+    // that is never polled cannot hold the lock forever.
     let clock = Arc::clone(&client.nodes.clock);
     let won = Arc::downgrade(&won);
     client.nodes.spawner.spawn(Box::pin(async move {
@@ -194,10 +194,10 @@ fn claim_guard(client: &Client, won: Arc<SharedGuard>, time_limit: Duration) -> 
     Some(client.share_guard(held))
 }
 
-/// Returns the most recent lease if it is valid, and recent enough to be joined.
-fn joinable_lease(reading: &SharedRead, now: Instant) -> Option<Arc<HeldLease>> {
-    let (lease, _) = reading.lease.as_ref().filter(|(_, until)| now < *until)?;
-    lease.upgrade().filter(|held| held.life.is_valid())
+/// Returns the most recent lock if it is valid, and recent enough to be joined.
+fn joinable_lock(reading: &SharedRead, now: Instant) -> Option<Arc<HeldLock>> {
+    let (held, _) = reading.held.as_ref().filter(|(_, until)| now < *until)?;
+    held.upgrade().filter(|held| held.life.is_valid())
 }
 
 impl From<SharedFailure> for AcquireFailure {

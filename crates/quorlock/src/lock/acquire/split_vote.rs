@@ -22,7 +22,7 @@ use crate::lock::acquire::{LockParams, make_attempt};
 use crate::lock::algorithm::AcquireFailure;
 use crate::lock::client::Client;
 use crate::lock::guard::Guard;
-use crate::lock::wait::timing::slot;
+use crate::lock::wait::timing::backoff_unit;
 use crate::quorum::Broadcast;
 use crate::quorum::settings::NO_QUORUM_LIMIT;
 use crate::runtime::clock::saturating_add;
@@ -180,8 +180,9 @@ async fn back_off(
         }
         let now = clock.now();
         let backoff = backoff.get_or_insert_with(|| {
-            let round_trip =
-                slot(took.unwrap_or_default().max(now.saturating_duration_since(polled_at)));
+            let round_trip = backoff_unit(
+                took.unwrap_or_default().max(now.saturating_duration_since(polled_at)),
+            );
             let window = backoff_window(round_trip, retries, end.saturating_duration_since(now));
             Backoff::new(now, round_trip, window, blocked_timeout, client.entropy.unit())
         });
@@ -206,7 +207,9 @@ pub(crate) fn reply_timeout(
 ) -> Duration {
     match took.unwrap_or_else(|| client.round_trip.average()) {
         Duration::ZERO => time_limit,
-        expected => slot(expected).saturating_mul(REPLY_TIMEOUT_ROUND_TRIPS).min(time_limit),
+        expected => {
+            backoff_unit(expected).saturating_mul(REPLY_TIMEOUT_ROUND_TRIPS).min(time_limit)
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 
 use crate::error::{Error, LostReason};
 use crate::lock::hold::renewer::Registration;
-use crate::lock::hold::{HeldLease, no_quorum};
+use crate::lock::hold::{HeldLock, no_quorum};
 use crate::lock::lease::Lease;
 use crate::lock::release::ReleaseReport;
 use crate::quorum::fencing::FencingToken;
@@ -72,7 +72,7 @@ pub struct Guard {
     pub(crate) settings: Arc<Settings>,
     /// The process that holds the lock. A forked child has a copy of the guard, but not the lock.
     owner: Owner,
-    /// Whether `drop` still has to detach this guard from the lease.
+    /// Whether `drop` still has to detach this guard from the lock.
     armed: bool,
 }
 
@@ -81,18 +81,18 @@ impl Guard {
         Self { registration, settings, owner, armed: true }
     }
 
-    pub(crate) fn lease(&self) -> Weak<HeldLease> {
+    pub(crate) fn weak_held(&self) -> Weak<HeldLock> {
         Arc::downgrade(self.held())
     }
 
-    /// Detaches this guard from the lease. Returns `true` if no other guard shares the lease, in
+    /// Detaches this guard from the lock. Returns `true` if no other guard shares the lock, in
     /// which case the caller is responsible for releasing it.
     fn leave(&mut self) -> bool {
         self.armed = false;
         self.registration.leave()
     }
 
-    pub(crate) fn held(&self) -> &Arc<HeldLease> {
+    pub(crate) fn held(&self) -> &Arc<HeldLock> {
         &self.registration.held
     }
 
@@ -117,8 +117,8 @@ impl Guard {
     /// Returns the token of a fenced request's guard. This does not fail in practice, because a fenced
     /// attempt succeeds only with a token.
     pub(crate) fn token(&self) -> Result<FencingToken, Error> {
-        let lease = self.held();
-        lease.spec.fencing.token().ok_or_else(|| no_quorum(&lease.nodes, &lease.spec, Vec::new()))
+        let held = self.held();
+        held.spec.fencing.token().ok_or_else(|| no_quorum(&held.nodes, &held.spec, Vec::new()))
     }
 
     /// Returns how long the lock remains valid if it is not renewed, or zero if it has been lost.
@@ -253,7 +253,7 @@ impl Guard {
     }
 
     /// Converts this guard into a guard for a read lock, without contacting the nodes. See
-    /// [`HeldLease::downgrade`].
+    /// [`HeldLock::downgrade`].
     pub(crate) fn into_reader(mut self) -> Result<Self, Error> {
         self.check_owner()?;
         let downgraded = self.registration.downgrade();
@@ -433,12 +433,12 @@ mod tests {
     async fn a_forked_process_drops_its_copies_even_if_a_mutex_was_locked_at_the_fork() {
         let redlock = Redlock::in_memory();
         let mut guard = redlock.lock("a").await.unwrap();
-        let schedules = Arc::clone(&redlock.client.renewer.schedules);
-        let home = redlock.client.nodes.coalescer.home();
-        home.fork();
-        guard.owner = home.owner();
-        let all = lock(&schedules);
-        let _each: Vec<_> = all.iter().map(|schedule| schedule.locked()).collect();
+        let queues = Arc::clone(&redlock.client.renewer.queues);
+        let process = redlock.client.nodes.connection_task.process();
+        process.fork();
+        guard.owner = process.owner();
+        let all = lock(&queues);
+        let _each: Vec<_> = all.iter().map(|queue| queue.locked()).collect();
         let (dropped, is_dropped) = mpsc::channel();
         thread::spawn(move || {
             drop((guard, redlock));

@@ -4,7 +4,7 @@
 //!
 //! - The keys have less time left than the node confirmed earlier. Its clock ran ahead, or it
 //!   restarted with older data, so it may delete keys too early.
-//! - The keys may have been created in the last third of the lease, by a request that was delayed.
+//! - The keys may have been created in the last third of the validity, by a delayed request.
 //!   The node could have granted the lock to another client just before and then lost its data.
 //!
 //! The second case is ruled out if the node has a *baseline*, which is an earlier confirmation that
@@ -26,7 +26,8 @@ use crate::observe::Event;
 use crate::quorum::Nodes;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::Reply;
-use crate::quorum::spec::{LockSpec, Validity};
+use crate::quorum::spec::LockSpec;
+use crate::quorum::validity::Validity;
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
@@ -35,7 +36,7 @@ use crate::runtime::lock;
 /// remaining time.
 const ROUNDING: Duration = Duration::from_millis(1);
 
-/// The time until which each node has confirmed that it will keep a lease's keys, minus the clock
+/// The time until which each node has confirmed that it will keep a lock's keys, minus the clock
 /// drift.
 #[derive(Debug)]
 pub(crate) struct Baselines {
@@ -44,9 +45,9 @@ pub(crate) struct Baselines {
     acknowledged: Mutex<PerNode>,
     /// The nodes that had granted the lock when it was acquired.
     granted: NodeSet,
-    /// The deadline of the lease when it was acquired.
+    /// The deadline of the lock when it was acquired.
     first_deadline: Instant,
-    /// A third of the TTL of the lease.
+    /// A third of the lock's TTL.
     third: Duration,
 }
 
@@ -76,7 +77,7 @@ impl Baselines {
         acknowledged.clone()
     }
 
-    /// Returns `true` if `now` is in the last third of a lease that ends at `deadline`.
+    /// Returns `true` if `now` is in the last third of a validity that ends at `deadline`.
     fn is_last_third(&self, now: Instant, deadline: Instant) -> bool {
         saturating_add(now, self.third) > deadline
     }
@@ -95,7 +96,7 @@ pub(crate) enum Judgment {
 #[derive(Debug)]
 pub(crate) struct Audit {
     sent: Instant,
-    /// The deadline of the lease before this renewal.
+    /// The deadline of the lock before this renewal.
     old_deadline: Instant,
     baselines: Arc<Baselines>,
     /// The baselines when the renewal was sent. A reply must not be compared with a later
@@ -116,7 +117,7 @@ impl Audit {
         old_deadline: Instant,
     ) -> Box<Self> {
         // Late grants are only known to have arrived before `sent`. If that is in the last third of
-        // the lease, they may have been created too late to serve as baselines.
+        // the validity, they may have been created too late to serve as baselines.
         let may_be_late = baselines.is_last_third(sent, old_deadline);
         let late_grants = if may_be_late { NodeSet::EMPTY } else { lock_value.late_grants() };
         let before = baselines.snapshot(nodes.len(), late_grants);
@@ -176,19 +177,19 @@ impl Audit {
     }
 
     /// Returns `true` if a key whose remaining time is `found` may have been created in the last
-    /// third of the lease.
+    /// third of the validity.
     ///
     /// Every request that creates a key gives it more than two thirds of the TTL, so such a key
-    /// outlasts the lease by more than a third. Older keys are safe. Another client's attempt takes
+    /// outlasts the lock by more than a third. Older keys are safe. Another client's attempt takes
     /// at most a third of the TTL, so an attempt that began before the last third finishes before
-    /// this lease ends.
+    /// this lock ends.
     fn may_be_set_late(&self, found: Duration, now: Instant) -> bool {
         self.baselines.is_last_third(now, self.old_deadline)
             && saturating_add(now, found) > saturating_add(self.old_deadline, self.baselines.third)
     }
 
-    /// Sets the baseline of a node that confirmed a repair to the lease's deadline `until`, unless
-    /// the confirmation arrived in the last third of the lease.
+    /// Sets the baseline of a node that confirmed a repair to the lock's deadline `until`, unless
+    /// the confirmation arrived in the last third of the validity.
     pub(crate) fn repaired(&self, index: usize, until: Instant, now: Instant) {
         if !self.baselines.is_last_third(now, until) {
             self.baselines.set(index, Some(until));

@@ -1,13 +1,13 @@
-//! Renews a held lock (a *lease*), and restores the lock's keys on nodes that have lost them.
+//! Renews a held lock, and restores its keys on nodes that have lost them.
 //!
 //! A renewal asks every node to extend the keys, and the deadline moves only if a quorum does so in
 //! time. The *audit* (`audit.rs`) discards a node's vote if its keys expire too early or may have
-//! been set too late. There are three entry points, each of which runs one [`Round`]:
-//! `extend` for a guard, `extend_on_quorum` for a resumed lease, and `extend_and_repair` for the
-//! renewal task. Only the last of these keeps counting replies after the request timeout.
+//! been set too late. There are three entry points, each of which runs one [`Round`]: `extend` for
+//! a guard, `extend_on_quorum` for a resumed lock, and `extend_and_repair` for the renewal task.
+//! Only the last of these keeps counting replies after the request timeout.
 //!
 //! A *gap* is a node that does not have the keys although a quorum does. Gaps are recorded in the
-//! [`LockValue`], and cause the renewal task to renew the lease early. Once that renewal has
+//! [`LockValue`], and cause the renewal task to renew the lock early. Once that renewal has
 //! confirmed the quorum, a *repair* sets the keys on the node again. No caller waits for a repair:
 //! a callback handles its replies, on the task that reads from the connections.
 
@@ -22,35 +22,36 @@ use futures::stream::FuturesUnordered;
 use crate::error::{Error, LostReason, NodeError};
 use crate::lock::hold::audit::{Audit, Baselines, Judgment};
 use crate::lock::hold::overdue::Reaction;
-use crate::lock::hold::{HeldLease, no_quorum};
+use crate::lock::hold::{HeldLock, no_quorum};
 use crate::observe::Event;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Reply, Verb};
 use crate::quorum::node::{CONNECT_TIMEOUT, Urgency, WakePolicy};
 use crate::quorum::repeat::{MissedQuorum, StaleRetry};
-use crate::quorum::spec::{LockSpec, Validity};
+use crate::quorum::spec::LockSpec;
+use crate::quorum::validity::Validity;
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Broadcast, Nodes};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
-/// The delay between finding a gap and renewing the lease to repair it. The delay doubles after
-/// each failed repair. Most gaps exist because another client's release has not reached the node
-/// yet, and that release usually arrives within this time.
+/// The delay between finding a gap and renewing the lock to repair it. The delay doubles after each
+/// failed repair. Most gaps exist because another client's release has not reached the node yet,
+/// and that release usually arrives within this time.
 const FIRST_RETRY: Duration = Duration::from_millis(5);
 
 /// The bounds on the reconnect interval while renewals are failing. Within them, the interval is a
 /// hundredth of the TTL.
 const RECONNECT_INTERVAL: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 
-impl HeldLease {
-    /// Renews the lease on behalf of its guard. Does nothing if the deadline has already reached
-    /// the limit on how long the lock may be held (`max_hold`).
+impl HeldLock {
+    /// Renews the lock on behalf of its guard. Does nothing if the deadline has already reached the
+    /// limit on how long the lock may be held (`max_hold`).
     ///
     /// # Errors
     ///
-    /// Returns `Lost` if the lease has ended, `NoQuorum` if too few nodes extended the keys, and
-    /// `TooLate` if the round took too long. After the last two, the lease remains valid until its
+    /// Returns `Lost` if the lock has ended, `NoQuorum` if too few nodes extended the keys, and
+    /// `TooLate` if the round took too long. After the last two, the lock remains valid until its
     /// old deadline.
     pub(crate) async fn extend(&self, validity: Validity) -> Result<(), Error> {
         if self.is_fully_extended() {
@@ -60,7 +61,7 @@ impl HeldLease {
     }
 
     /// Like [`extend`](Self::extend), but always contacts the nodes, so success proves that a
-    /// quorum holds the lease.
+    /// quorum holds the lock.
     pub(crate) async fn extend_on_quorum(&self, validity: Validity) -> Result<(), Error> {
         let left = self.life.valid_for().saturating_sub(self.spec.time_limit);
         let retry =
@@ -77,7 +78,7 @@ impl HeldLease {
         retry.run(extend).await
     }
 
-    /// Renews the lease on behalf of the renewal task, and repairs its known gaps.
+    /// Renews the lock on behalf of the renewal task, and repairs its known gaps.
     ///
     /// A lock that was requested `without_auto_renew` is repaired too, but only in the first third
     /// of its TTL, and its deadline does not move.
@@ -134,12 +135,12 @@ impl HeldLease {
         }
     }
 
-    /// Returns whether the lease is valid, and `max_hold` keeps its deadline from moving.
+    /// Returns whether the lock is valid, and `max_hold` keeps its deadline from moving.
     fn is_fully_extended(&self) -> bool {
         self.life.is_at_hold_end() && self.life.is_valid()
     }
 
-    /// Sends a renewal, unless the lease has ended.
+    /// Sends a renewal, unless the lock has ended.
     fn begin_round(&self, validity: Validity, gaps: NodeSet) -> Result<Round<'_>, Error> {
         let now = self.now();
         let old_deadline = match self.life.held_until() {
@@ -154,7 +155,7 @@ impl HeldLease {
         Ok(Round::begin(nodes, spec, lock_value, baselines, now, old_deadline, gaps))
     }
 
-    /// Closes `round` and applies its outcome to the lease.
+    /// Closes `round` and applies its outcome to the lock.
     fn apply(&self, round: Round<'_>) -> Result<(), Error> {
         let Self { nodes, lock_value, life, .. } = self;
         let start = round.start;
@@ -230,7 +231,7 @@ impl HeldLease {
         });
     }
 
-    /// Returns when the renewal task should renew the lease to repair its gaps, or `None` if there
+    /// Returns when the renewal task should renew the lock to repair its gaps, or `None` if there
     /// are no gaps.
     pub(crate) fn repair_at(&self, now: Instant) -> Option<Instant> {
         self.lock_value.has_gaps().then(|| {
@@ -243,9 +244,9 @@ impl HeldLease {
 /// The reason why a renewal round failed.
 #[derive(Debug)]
 pub(crate) enum ExtendFailure {
-    /// So many nodes lack the keys that the rest cannot form a quorum. The lease is lost.
+    /// So many nodes lack the keys that the rest cannot form a quorum. The lock is lost.
     MajorityGone(Vec<NodeError>),
-    /// Too few nodes confirmed the keys. The lease remains valid until its old deadline.
+    /// Too few nodes confirmed the keys. The lock remains valid until its old deadline.
     NoQuorum(Vec<NodeError>),
 }
 
@@ -264,8 +265,8 @@ impl<'a> Round<'a> {
     /// Sends the request. The new deadline counts from `start`, which the caller must read before
     /// this call.
     ///
-    /// The round ends at `old_deadline` at the latest. Another client may hold the lock after that, so
-    /// a later reply must not revive the lease (G6 in `docs/guarantees.md`).
+    /// The round ends at `old_deadline` at the latest. Another client may hold the lock after that,
+    /// so a later reply must not revive the lock (G6 in `docs/guarantees.md`).
     ///
     /// `gaps` is the set of nodes that are known to lack the keys. The round waits for their replies
     /// even after the verdict, because a node is repaired only if it replies before the round closes.
@@ -381,7 +382,7 @@ impl Votes<'_> {
             }
             Verdict::Pending if self.can_win_by_checking() => ControlFlow::Break(Verdict::Won),
             // Even if the round can no longer be won, keep waiting until the replies prove that the
-            // lease is lost.
+            // lock is lost.
             verdict if tally.is_definitely_denied() => ControlFlow::Break(verdict),
             _ => ControlFlow::Continue(()),
         }
@@ -423,7 +424,7 @@ impl Votes<'_> {
     }
 }
 
-/// A renewal that a quorum has granted. It takes effect only if the lease is still valid.
+/// A renewal that a quorum has granted. It takes effect only if the lock is still valid.
 #[derive(Debug)]
 pub(crate) struct Extended {
     /// The new deadline.
@@ -439,7 +440,7 @@ pub(crate) struct Extended {
 /// replies reveal.
 ///
 /// A repair requires a renewal that a quorum has just granted, and never counts as a vote. It
-/// therefore cannot bring back a lease that has lost its majority (G6 in `docs/guarantees.md`). For
+/// therefore cannot bring back a lock that has lost its majority (G6 in `docs/guarantees.md`). For
 /// the same reason, a node that replies late is left for the next renewal, because the majority may
 /// be gone by the time its reply arrives.
 pub(crate) fn repair(
@@ -453,14 +454,14 @@ pub(crate) fn repair(
         return;
     }
     // The callbacks below hold `nodes` weakly. The nodes own the requests, which own the callbacks,
-    // so a strong reference would form a cycle. If the nodes have been dropped, so has the lease.
-    let lease = Arc::new((Arc::downgrade(nodes), spec.clone(), Arc::clone(lock_value), audit));
+    // so a strong reference would form a cycle. If the nodes have been dropped, so has the lock.
+    let shared = Arc::new((Arc::downgrade(nodes), spec.clone(), Arc::clone(lock_value), audit));
     if !missing.is_empty() {
         let request = spec.request(Verb::Repair, lock_value, nodes.clock.now());
-        let lease = Arc::clone(&lease);
+        let shared = Arc::clone(&shared);
         let replies = nodes.ask(missing, request, WakePolicy::Each);
         replies.forward_to(Arc::new(move |index, reply| {
-            let (nodes, spec, lock_value, audit) = &*lease;
+            let (nodes, spec, lock_value, audit) = &*shared;
             let Some(nodes) = nodes.upgrade() else { return };
             match reply {
                 Reply::Granted => {
@@ -477,7 +478,7 @@ pub(crate) fn repair(
         }));
     }
     late.forward_to(Arc::new(move |index, reply| {
-        let (nodes, spec, lock_value, audit) = &*lease;
+        let (nodes, spec, lock_value, audit) = &*shared;
         let Some(nodes) = nodes.upgrade() else { return };
         let is_gap = matches!(reply, Reply::Missing | Reply::HeldByAnother);
         // The reply is too late to count as a vote, but it can still reveal a clock anomaly.

@@ -1,4 +1,4 @@
-//! Tracks whether a lease is held, lost or released, and reports a loss before the deadline (G5).
+//! Tracks whether a lock is held, lost or released, and reports a loss before the deadline (G5).
 //!
 //! The guard, the renewal task and every caller of `Guard::lost` share one [`Lifetime`]. A loss is
 //! reported at the *notice time*, shortly before the deadline, so that the holder can stop while
@@ -13,7 +13,8 @@ use tokio::sync::Notify;
 use crate::error::{Error, LostReason, pause};
 use crate::observe::{Event, EventSink};
 use crate::quorum::lock_value::LockValue;
-use crate::quorum::spec::{LockSpec, Validity};
+use crate::quorum::spec::LockSpec;
+use crate::quorum::validity::Validity;
 use crate::resources::Resources;
 use crate::runtime::clock::{Clock, saturating_add};
 use crate::runtime::lock;
@@ -21,24 +22,24 @@ use crate::runtime::lock;
 /// How long before the end of `max_hold` the loss is reported.
 const HOLD_NOTICE: Duration = Duration::from_millis(5);
 
-/// The state of a lease.
+/// The state of a lock.
 ///
-/// `Lost` and `Released` are final, and the deadline of a `Held` lease only moves forward. G5 (loss
+/// `Lost` and `Released` are final, and the deadline of a `Held` lock only moves forward. G5 (loss
 /// reported in time), G6 (no revival) and H3 (late renewal) rely on this invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LeaseState {
+pub(crate) enum LockState {
     Held { until: Instant },
     Lost(LostReason),
     Released,
 }
 
-impl LeaseState {
+impl LockState {
     pub(crate) fn is_held_at(&self, now: Instant) -> bool {
         matches!(self, Self::Held { until } if now < *until)
     }
 
-    /// Moves the deadline forward to `until`. Returns `false`, and changes nothing, if the lease
-    /// has ended or its deadline has passed at `now`.
+    /// Moves the deadline forward to `until`. Returns `false`, and changes nothing, if the lock has
+    /// ended or its deadline has passed at `now`.
     pub(crate) fn move_deadline(&mut self, now: Instant, until: Instant) -> bool {
         match self {
             Self::Held { until: old } if now < *old => {
@@ -49,7 +50,7 @@ impl LeaseState {
         }
     }
 
-    /// Sets the final state if the lease is still `Held`. Returns `true` if it was.
+    /// Sets the final state if the lock is still `Held`. Returns `true` if it was.
     pub(crate) fn end(&mut self, end: Self) -> bool {
         let held = matches!(self, Self::Held { .. });
         if held {
@@ -59,13 +60,13 @@ impl LeaseState {
     }
 }
 
-/// The shared state and deadline of a lease.
+/// The shared state and deadline of a lock.
 ///
-/// Ending the lease retires its lock value, so that no key is ever set to that value again (G6, no
+/// Ending the lock retires its lock value, so that no key is ever set to that value again (G6, no
 /// revival).
 #[derive(Debug)]
 pub(crate) struct Lifetime {
-    state: Mutex<LeaseState>,
+    state: Mutex<LockState>,
     /// Notified whenever `state` changes. Unlike a watch channel, which wakes tasks in random
     /// order, `Notify` wakes them in order and so keeps simulations reproducible.
     changed: Notify,
@@ -75,15 +76,15 @@ pub(crate) struct Lifetime {
     lock_value: Arc<LockValue>,
     clock: Arc<dyn Clock>,
     events: EventSink,
-    /// How long this process had been paused, if the lease expired during a pause.
+    /// How long this process had been paused, if the lock expired during a pause.
     stood_still: OnceLock<Duration>,
     renewal: Mutex<Renewal>,
 }
 
-/// How far the next automatic renewal has come, which explains why a lease expires.
+/// How far the next automatic renewal has come, which explains why a lock expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Renewal {
-    /// The lease is not renewed automatically.
+    /// The lock is not renewed automatically.
     Off,
     NotBegun,
     Begun,
@@ -98,8 +99,8 @@ struct MaxHold {
 }
 
 impl Lifetime {
-    /// Starts the lifetime of a lease that is held from now until `until`. Renewals can never
-    /// extend it beyond `max_hold` from now.
+    /// Starts the lifetime of a lock that is held from now until `until`. Renewals can never extend
+    /// it beyond `max_hold` from now.
     pub(crate) fn begin(
         until: Instant,
         max_hold: Option<Duration>,
@@ -115,7 +116,7 @@ impl Lifetime {
         });
         let until = max_hold.map_or(until, |max| until.min(max.end));
         Self {
-            state: Mutex::new(LeaseState::Held { until }),
+            state: Mutex::new(LockState::Held { until }),
             changed: Notify::new(),
             validity: spec.validity,
             max_hold,
@@ -128,7 +129,7 @@ impl Lifetime {
         }
     }
 
-    /// Records that the lease is renewed automatically.
+    /// Records that the lock is renewed automatically.
     pub(crate) fn expect_renewals(&self) {
         *lock(&self.renewal) = Renewal::NotBegun;
     }
@@ -158,16 +159,15 @@ impl Lifetime {
         &self.resources
     }
 
-    /// Returns the deadline, or `None` if the lease has ended. The deadline may already have
-    /// passed.
+    /// Returns the deadline, or `None` if the lock has ended. The deadline may already have passed.
     pub(crate) fn held_until(&self) -> Option<Instant> {
         match self.state() {
-            LeaseState::Held { until } => Some(until),
-            LeaseState::Lost(_) | LeaseState::Released => None,
+            LockState::Held { until } => Some(until),
+            LockState::Lost(_) | LockState::Released => None,
         }
     }
 
-    fn state(&self) -> LeaseState {
+    fn state(&self) -> LockState {
         *lock(&self.state)
     }
 
@@ -194,13 +194,13 @@ impl Lifetime {
         self.max_hold.is_some_and(|max| self.held_until() == Some(max.end))
     }
 
-    /// Moves the deadline after a renewal. Returns `true` if the lease was still valid.
+    /// Moves the deadline after a renewal. Returns `true` if the lock was still valid.
     pub(crate) fn move_deadline(&self, until: Instant) -> bool {
         let until = self.max_hold.map_or(until, |max| until.min(max.end));
         self.change(|state| state.move_deadline(self.clock.now(), until))
     }
 
-    /// Marks the lease as lost. If its deadline has already passed, that is recorded as the cause
+    /// Marks the lock as lost. If its deadline has already passed, that is recorded as the cause
     /// instead of `reason`.
     pub(crate) fn lose(&self, reason: LostReason) {
         let now = self.clock.now();
@@ -209,19 +209,19 @@ impl Lifetime {
         });
     }
 
-    /// Ends the lease for a release or a transfer. Returns the reason as an error if the lease was
+    /// Ends the lock for a release or a transfer. Returns the reason as an error if the lock was
     /// already lost or its deadline had passed.
     pub(crate) fn end(&self, now: Instant) -> Result<(), LostReason> {
         self.lose_if(|until| (until <= now).then(|| self.reason_to_end_at(until)));
-        self.change(|state| state.end(LeaseState::Released));
+        self.change(|state| state.end(LockState::Released));
         self.lock_value.retire();
         match self.state() {
-            LeaseState::Lost(reason) => Err(reason),
-            LeaseState::Held { .. } | LeaseState::Released => Ok(()),
+            LockState::Lost(reason) => Err(reason),
+            LockState::Held { .. } | LockState::Released => Ok(()),
         }
     }
 
-    /// Waits until the lease is released or lost. Unless the lease is renewed, this resolves at the
+    /// Waits until the lock is released or lost. Unless the lock is renewed, this resolves at the
     /// [notice time](Self::notice_at), before the deadline.
     ///
     /// The future has its own timer, so it does not depend on any node or other task (G5, loss
@@ -232,9 +232,9 @@ impl Lifetime {
             // Created before the state is read, so that no change is missed.
             let changed = self.changed.notified();
             let until = match self.state() {
-                LeaseState::Held { until } => until,
-                LeaseState::Lost(reason) => return reason,
-                LeaseState::Released => return LostReason::Released,
+                LockState::Held { until } => until,
+                LockState::Lost(reason) => return reason,
+                LockState::Released => return LostReason::Released,
             };
             let notice = self.notice(until);
             tokio::select! {
@@ -250,24 +250,24 @@ impl Lifetime {
         self.held_until().map(|until| self.notice(until))
     }
 
-    /// Marks the lease as lost if its [notice time](Self::notice_at) has been reached. Returns the
-    /// notice time if the lease is still held.
+    /// Marks the lock as lost if its [notice time](Self::notice_at) has been reached. Returns the
+    /// notice time if the lock is still held.
     pub(crate) fn lose_at_notice(&self, now: Instant) -> Option<Instant> {
         self.lose_if(|until| (self.notice(until) <= now).then(|| self.reason_to_end_at(until)));
         self.notice_at()
     }
 
-    /// Returns the error that describes how the lease ended.
+    /// Returns the error that describes how the lock ended.
     pub(crate) fn lost_error(&self) -> Error {
         let reason = match self.state() {
-            LeaseState::Lost(reason) => reason,
-            LeaseState::Released => LostReason::Released,
-            LeaseState::Held { until } => self.reason_to_end_at(until),
+            LockState::Lost(reason) => reason,
+            LockState::Released => LostReason::Released,
+            LockState::Held { until } => self.reason_to_end_at(until),
         };
         self.error_of(reason)
     }
 
-    /// Returns the error for a lease that was lost for `reason`.
+    /// Returns the error for a lock that was lost for `reason`.
     pub(crate) fn error_of(&self, reason: LostReason) -> Error {
         let stood_still = self.stood_still.get().copied();
         let is_renewal_unsent = self.is_renewal_unsent(reason);
@@ -276,7 +276,7 @@ impl Lifetime {
 
     /// Applies `change` to the state and returns its result. If that is `true`, the state has
     /// changed and the waiting tasks are woken.
-    fn change(&self, change: impl FnOnce(&mut LeaseState) -> bool) -> bool {
+    fn change(&self, change: impl FnOnce(&mut LockState) -> bool) -> bool {
         let changed = change(&mut lock(&self.state));
         if changed {
             self.changed.notify_waiters();
@@ -284,11 +284,11 @@ impl Lifetime {
         changed
     }
 
-    /// Marks a held lease as lost if `reason`, which is called with the deadline, returns `Some`.
+    /// Marks a held lock as lost if `reason`, which is called with the deadline, returns `Some`.
     fn lose_if(&self, reason: impl Fn(Instant) -> Option<LostReason>) {
         let mut lost = None;
         self.change(|state| {
-            let LeaseState::Held { until } = *state else { return false };
+            let LockState::Held { until } = *state else { return false };
             lost = reason(until);
             let Some(reason) = lost else { return false };
             // The timer does not depend on the network, so if it fires late, the process was
@@ -299,7 +299,7 @@ impl Lifetime {
             {
                 let _ = self.stood_still.set(stood_still);
             }
-            state.end(LeaseState::Lost(reason))
+            state.end(LockState::Lost(reason))
         });
         if let Some(reason) = lost {
             self.lock_value.retire();
@@ -312,7 +312,7 @@ impl Lifetime {
         }
     }
 
-    /// Returns the notice time for a lease that ends at `until`.
+    /// Returns the notice time for a lock that ends at `until`.
     fn notice(&self, until: Instant) -> Instant {
         match self.max_hold {
             Some(max) if max.end == until => max.notice,

@@ -1,14 +1,14 @@
-//! Represents a held lease, and ends it by a release, a downgrade or a transfer to another process.
+//! Represents a held lock, and ends it by a release, a downgrade or a transfer to another process.
 //!
-//! `lifetime.rs` tracks the lease's deadline, and `extend.rs` moves that deadline by renewing the
-//! lease on a quorum. `renewer.rs` does so automatically in the background.
+//! `lifetime.rs` tracks the lock's deadline, and `extend.rs` moves that deadline by renewing the
+//! lock on a quorum. `renewer.rs` does so automatically in the background.
 
 mod audit;
 pub(crate) mod extend;
 mod lifetime;
 mod overdue;
+mod renewal_queue;
 pub(crate) mod renewer;
-mod schedule;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -31,13 +31,13 @@ use crate::runtime::clock::saturating_add;
 use crate::runtime::{Entropy, lock};
 
 /// The result of a successful acquire round. The keys now exist on the nodes, so this must be
-/// turned into a [`HeldLease`] or released.
+/// turned into a [`HeldLock`] or released.
 #[derive(Debug)]
 pub(crate) struct Acquired {
     pub(crate) lock_value: Arc<LockValue>,
     /// The time of the verdict.
     pub(crate) at: Instant,
-    /// The deadline of the lease.
+    /// The deadline of the lock.
     pub(crate) until: Instant,
     /// The nodes that may hold the keys.
     pub(crate) touched: NodeSet,
@@ -54,7 +54,7 @@ pub(crate) struct Acquired {
 }
 
 impl Acquired {
-    /// Creates the starting point for a lease that continues an earlier one until `until`, after a
+    /// Creates the starting point for a lock that continues an earlier one until `until`, after a
     /// transfer or a downgrade. `touched` is the set of nodes that may have its keys.
     pub(crate) fn continued(
         lock_value: &LockValue,
@@ -77,9 +77,9 @@ impl Acquired {
     }
 }
 
-/// A held lease, shared by its guards and the renewal task.
+/// A held lock, shared by its guards and the renewal task.
 #[derive(Debug)]
-pub(crate) struct HeldLease {
+pub(crate) struct HeldLock {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) spec: LockSpec,
     lock_value: Arc<LockValue>,
@@ -88,7 +88,7 @@ pub(crate) struct HeldLease {
     held_since: Instant,
     footprint: Mutex<Footprint>,
     baselines: Arc<Baselines>,
-    /// The lease's position in the renewal schedule.
+    /// The lock's position in the renewal queue.
     position: Mutex<Option<Position>>,
     renewals: Mutex<Renewals>,
     /// The number of consecutive renewals that began with nodes in need of repair.
@@ -102,29 +102,28 @@ pub(crate) struct HeldLease {
     /// Whether the caller has waived `hold_at_least`, so that another client can get the lock
     /// immediately.
     is_free_at_once: AtomicBool,
-    /// The number of guards, which can exceed one because readers share a lease. The [`CLOSED`] bit
+    /// The number of guards, which can exceed one because readers share a lock. The [`CLOSED`] bit
     /// is set once any guard has left.
     guards: AtomicUsize,
 }
 
-/// The bit in `HeldLease::guards` that stops late tasks from joining the lease.
+/// The bit in `HeldLock::guards` that stops late tasks from joining the lock.
 const CLOSED: usize = 1 << (usize::BITS - 1);
 
-/// Describes a task that wants to join a shared lease.
+/// Describes a task that wants to join a shared lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Joining {
-    /// The task awaited the attempt that acquired the lease. It can join while any guard remains.
+    /// The task awaited the attempt that acquired the lock. It can join while any guard remains.
     Awaited,
-    /// The task arrived after the lease was acquired. It can join only until the first guard
-    /// leaves.
+    /// The task arrived after the lock was acquired. It can join only until the first guard leaves.
     Late,
 }
 
-/// A key in the renewal schedule: the time at which the lease next needs attention, and a sequence
+/// A key in the renewal queue: the time at which the lock next needs attention, and a sequence
 /// number that breaks ties.
 type Position = (Instant, u64);
 
-impl HeldLease {
+impl HeldLock {
     pub(crate) fn new(
         nodes: &Arc<Nodes>,
         spec: LockSpec,
@@ -158,7 +157,7 @@ impl HeldLease {
         }
     }
 
-    /// Adds a guard to the count. Returns `false` if the lease can no longer be joined.
+    /// Adds a guard to the count. Returns `false` if the lock can no longer be joined.
     pub(crate) fn join(&self, joining: Joining) -> bool {
         let more = |guards: usize| {
             let is_open = guards & CLOSED == 0 || joining == Joining::Awaited;
@@ -168,7 +167,7 @@ impl HeldLease {
     }
 
     /// Removes a guard from the count. Returns `true` if it was the last guard, in which case the
-    /// caller must release the lease.
+    /// caller must release the lock.
     pub(crate) fn leave(&self) -> bool {
         let less = |guards: usize| Some((guards | CLOSED).saturating_sub(1).max(CLOSED));
         let before = self.guards.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
@@ -184,7 +183,7 @@ impl HeldLease {
         self.guards.load(Ordering::SeqCst) & !CLOSED > 0
     }
 
-    /// Returns whether this lease has been released, lost, downgraded or transferred.
+    /// Returns whether this lock has been released, lost, downgraded or transferred.
     pub(crate) fn has_ended(&self) -> bool {
         self.lock_value.is_retired()
     }
@@ -203,7 +202,7 @@ impl HeldLease {
         self.nodes.clock.now()
     }
 
-    /// Returns the deadline on the standard library's clock, or `None` if the lease has ended.
+    /// Returns the deadline on the standard library's clock, or `None` if the lock has ended.
     pub(crate) fn valid_until(&self) -> Option<Instant> {
         self.life.held_until().map(|until| self.nodes.clock.on_std_clock(until))
     }
@@ -235,12 +234,12 @@ impl HeldLease {
         footprint.ttl = footprint.ttl.max(ttl);
     }
 
-    /// Ends the lease in this process and returns it as data that another process can resume. The
+    /// Ends the lock in this process and returns it as data that another process can resume. The
     /// keys stay on the nodes, but this process never sets them again.
     ///
     /// # Errors
     ///
-    /// Returns the reason if the lease was already lost.
+    /// Returns the reason if the lock was already lost.
     pub(crate) fn transfer(&self) -> Result<Lease, LostReason> {
         // Read the wall clock first. A pause between the two reads can then only make the recorded
         // deadline earlier than the real one, which is safe.
@@ -268,8 +267,8 @@ impl HeldLease {
         })
     }
 
-    /// Ends the lease and queues the release for every node that may hold it. The first element of
-    /// the result is an error if the lease was already lost.
+    /// Ends the lock and queues the release for every node that may hold it. The first element of
+    /// the result is an error if the lock was already lost.
     pub(crate) fn release(&self) -> (Result<(), LostReason>, Releasing<'_>) {
         let now = self.now();
         let valid_for = self.life.valid_for_at(now);
@@ -293,13 +292,13 @@ impl HeldLease {
         self.nodes.spawner.let_run();
     }
 
-    /// Returns the report for a guard that leaves while other guards still share the lease.
+    /// Returns the report for a guard that leaves while other guards still share the lock.
     pub(crate) fn shared(&self) -> ReleaseReport {
         let nodes = &self.nodes;
         ReleaseReport::new(&nodes.names, vec![NodeRelease::Shared; nodes.len()])
     }
 
-    /// Queues the release requests for a lease that has already ended.
+    /// Queues the release requests for a lock that has already ended.
     pub(crate) fn releasing(&self, now: Instant) -> Releasing<'_> {
         let free_in = self.free_in();
         let verb = if free_in.is_zero() {
@@ -312,16 +311,16 @@ impl HeldLease {
         release(&self.nodes, &self.spec, &self.lock_value, verb, footprint, now)
     }
 
-    /// Ends this write lease and returns a read lease with the same lock value, deadline,
-    /// `max_hold` and `hold_at_least`.
+    /// Ends this write lock and returns a read lock with the same lock value, deadline, `max_hold`
+    /// and `hold_at_least`.
     ///
-    /// The read lease is a separate object because a renewal of the write lease may still be in
+    /// The read lock is a separate object because a renewal of the write lock may still be in
     /// flight. Nodes that already have the reader's key reply "held by another" to that renewal,
-    /// which must not count as a loss of the read lease.
+    /// which must not count as a loss of the read lock.
     ///
     /// # Errors
     ///
-    /// Returns the reason if the lease was already lost.
+    /// Returns the reason if the lock was already lost.
     pub(crate) fn downgrade(&self) -> Result<Self, LostReason> {
         let now = self.now();
         let until = self.life.held_until();

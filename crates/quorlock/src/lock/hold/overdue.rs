@@ -1,4 +1,4 @@
-//! Decides which failures of a lease's automatic renewals are retried and reported.
+//! Decides which failures of a lock's automatic renewals are retried and reported.
 //!
 //! A renewal that has timed out is *overdue*: it keeps counting replies while its retry runs. Several
 //! renewals can therefore overlap, and on a slow network each of them times out before it succeeds.
@@ -10,7 +10,7 @@ use crate::runtime::clock::saturating_add;
 /// The number of TTLs for which timeouts are not reported after a late success.
 const QUIET_TTLS: u32 = 3;
 
-/// The recent automatic renewals of one lease.
+/// The recent automatic renewals of one lock.
 #[derive(Debug, Default)]
 pub(super) struct Renewals {
     successes: u32,

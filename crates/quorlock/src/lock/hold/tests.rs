@@ -1,4 +1,4 @@
-//! Tests releasing a lease against scripted nodes.
+//! Tests releasing a lock against scripted nodes.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ async fn a_release_during_hold_at_least_leaves_the_keys_to_expire() {
     scripted.iter().for_each(|node| node.plan(Verb::Acquire, [after(20, Reply::Granted)]));
     let held = async || {
         let won = acquire(&nodes, &spec, lock_value(), SystemClock.now()).await.unwrap();
-        HeldLease::new(&nodes, spec.clone(), won, None, &Arc::new(Entropy::seeded(1)))
+        HeldLock::new(&nodes, spec.clone(), won, None, &Arc::new(Entropy::seeded(1)))
     };
     let early = held().await;
     let lasts = scripted[0].last().unwrap().ttl;

@@ -254,7 +254,7 @@ impl<'a> Contender<'a> {
                 self.end_block();
                 let unit = self.caller.entropy.unit();
                 if !self.has_paused {
-                    let pause = self.backoff.pause(is_queued, self.caller.slot(), unit);
+                    let pause = self.backoff.pause(is_queued, self.caller.backoff_unit(), unit);
                     if !pause.is_zero() {
                         return self.pause(pause);
                     }
@@ -292,7 +292,7 @@ impl<'a> Contender<'a> {
         if self.priority.has_claimant() && Box::pin(self.priority.must_defer()).await {
             // The older call may be a reader.
             self.intent.withdraw();
-            let soon = node_timeout(self.caller.slot());
+            let soon = node_timeout(self.caller.backoff_unit());
             return self.pause(if self.is_polling { timing.poll } else { soon });
         }
         let own = self.assign_slots(local, free, is_queued);
@@ -309,7 +309,7 @@ impl<'a> Contender<'a> {
     /// is free, and so can a rival's failed attempt.
     fn end_block(&mut self) {
         let Some(since) = self.blocked_since.take() else { return };
-        if self.caller.now().saturating_duration_since(since) >= self.caller.slot() {
+        if self.caller.now().saturating_duration_since(since) >= self.caller.backoff_unit() {
             self.backoff.reset();
             self.has_paused = false;
         }

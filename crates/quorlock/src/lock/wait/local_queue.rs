@@ -205,7 +205,7 @@ impl LocalEntry<'_> {
         self.with(|queue| queue.take_mail(self.order))
     }
 
-    /// Lets other waiting readers make an attempt now, so that they can share one lease.
+    /// Lets other waiting readers make an attempt now, so that they can share one lock.
     pub(crate) fn admit_readers(&self, admit: Admit) {
         self.with(|queue| queue.admit_readers(self.order, admit));
     }

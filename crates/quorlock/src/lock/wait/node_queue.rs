@@ -279,7 +279,7 @@ impl<'a> NodeEntry<'a> {
         if has_replied || self.has_trouble_with_home() || !self.has_quorum_without_home() {
             return None;
         }
-        self.request.sent_at.checked_add(node_timeout(self.caller.slot()))
+        self.request.sent_at.checked_add(node_timeout(self.caller.backoff_unit()))
     }
 
     /// Forgets the previous request. Its replies would be outdated.
@@ -307,7 +307,7 @@ impl<'a> NodeEntry<'a> {
         } else if self.opinions.contains(&Opinion::Unavailable) {
             self.caller.spec.time_limit
         } else {
-            self.caller.slot().saturating_mul(2)
+            self.caller.backoff_unit().saturating_mul(2)
         }
     }
 
@@ -380,7 +380,7 @@ impl<'a> NodeEntry<'a> {
         }
         request.answered = request.answered.with(node);
         let took = caller.now().saturating_duration_since(request.sent_at);
-        if node == self.home && took < node_timeout(caller.slot()) {
+        if node == self.home && took < node_timeout(caller.backoff_unit()) {
             request.is_home_prompt = true;
             caller.slow_nodes.remove(node);
         }

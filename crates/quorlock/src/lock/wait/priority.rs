@@ -103,7 +103,7 @@ impl<'a> Priority<'a> {
     async fn is_outranked(&self) -> bool {
         let caller = self.caller;
         let mut replies = self.send();
-        let end = Some(caller.after(node_timeout(caller.slot())));
+        let end = Some(caller.after(node_timeout(caller.backoff_unit())));
         let mut answered = 0;
         while answered < caller.nodes.quorum() {
             let reply = tokio::select! {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
-use crate::lock::hold::HeldLease;
+use crate::lock::hold::HeldLock;
 use crate::resources::{Keys, Name};
 use crate::runtime::{lock, opaque_debug};
 
@@ -19,7 +19,7 @@ const PRUNE_THRESHOLD: usize = 64;
 enum Slot {
     Untried,
     Requested,
-    Acquired(Weak<HeldLease>),
+    Acquired(Weak<HeldLock>),
     /// The attempt with this sequence number did not acquire the lock.
     Missed(u64),
 }
@@ -29,7 +29,7 @@ impl Slot {
     fn preference(&self) -> Option<(u8, u64)> {
         match self {
             Self::Requested => None,
-            Self::Acquired(lease) if lease.upgrade().is_some_and(|it| !it.has_ended()) => None,
+            Self::Acquired(held) if held.upgrade().is_some_and(|it| !it.has_ended()) => None,
             Self::Acquired(_) => Some((0, 0)),
             Self::Untried => Some((1, 0)),
             Self::Missed(attempt) => Some((2, *attempt)),
@@ -72,7 +72,7 @@ impl Slots {
         if let Some(slot) = slots.get_mut(index).filter(|slot| slot.preference().is_some()) {
             *slot = Slot::Requested;
         }
-        SlotAttempt { slots: self, all: all.shared(), index, lease: None }
+        SlotAttempt { slots: self, all: all.shared(), index, held: None }
     }
 }
 
@@ -87,13 +87,13 @@ pub(crate) struct SlotAttempt<'a> {
     slots: &'a Slots,
     all: Arc<[Name]>,
     pub(crate) index: usize,
-    lease: Option<Weak<HeldLease>>,
+    held: Option<Weak<HeldLock>>,
 }
 
 impl SlotAttempt<'_> {
-    /// Ends the attempt, which has acquired the lock if there is a `lease`.
-    pub(crate) fn finish(mut self, lease: Option<Weak<HeldLease>>) {
-        self.lease = lease;
+    /// Ends the attempt, which has acquired the lock if there is a `held`.
+    pub(crate) fn finish(mut self, held: Option<Weak<HeldLock>>) {
+        self.held = held;
     }
 }
 
@@ -104,8 +104,8 @@ impl Drop for SlotAttempt<'_> {
         let attempt = state.attempts;
         let slots = state.sets.get_mut(&self.all);
         let Some(slot) = slots.and_then(|slots| slots.get_mut(self.index)) else { return };
-        match self.lease.take() {
-            Some(lease) => *slot = Slot::Acquired(lease),
+        match self.held.take() {
+            Some(held) => *slot = Slot::Acquired(held),
             None if matches!(slot, Slot::Requested) => *slot = Slot::Missed(attempt),
             None => {}
         }

@@ -24,7 +24,7 @@ pub(crate) const REFRESH_INTERVAL: [Duration; 2] =
 pub(crate) const LONG_WAIT: Duration = Duration::from_secs(5);
 
 /// The runtime's timers have a resolution of one millisecond, so shorter pauses make no difference.
-const SHORTEST_SLOT: Duration = Duration::from_millis(1);
+const MIN_BACKOFF_UNIT: Duration = Duration::from_millis(1);
 
 /// The number of collisions after which the backoff window stops doubling.
 const MAX_DOUBLINGS: u32 = 5;
@@ -34,19 +34,19 @@ const YIELDED_RELEASES: u32 = 64;
 
 /// Returns the unit of backoff. It is one round trip, because no client can learn any sooner that
 /// another has acquired the lock.
-pub(crate) fn slot(round_trip: Duration) -> Duration {
-    round_trip.max(SHORTEST_SLOT)
+pub(crate) fn backoff_unit(round_trip: Duration) -> Duration {
+    round_trip.max(MIN_BACKOFF_UNIT)
 }
 
 /// Returns how long to rely on one node before asking all of them. This is generous, because a busy
 /// host delays replies by several milliseconds, and asking all nodes costs more.
-pub(crate) fn node_timeout(slot: Duration) -> Duration {
-    slot.saturating_mul(2).saturating_add(Duration::from_millis(20))
+pub(crate) fn node_timeout(backoff_unit: Duration) -> Duration {
+    backoff_unit.saturating_mul(2).saturating_add(Duration::from_millis(20))
 }
 
 /// Returns how long an attempt waits for slow nodes to settle a split vote.
-pub(crate) fn straggler_timeout(slot: Duration) -> Duration {
-    slot.saturating_mul(4).saturating_add(Duration::from_millis(4))
+pub(crate) fn straggler_timeout(backoff_unit: Duration) -> Duration {
+    backoff_unit.saturating_mul(4).saturating_add(Duration::from_millis(4))
 }
 
 /// Spreads out the attempts of clients that compete for a lock instead of taking turns.
@@ -78,16 +78,16 @@ impl Backoff {
 
     /// Returns how long to pause when the lock seems to be free. `is_queued` means that the
     /// call is at the front of a queue, and `unit` is a random number in `[0, 1)`.
-    pub(crate) fn pause(&mut self, is_queued: bool, slot: Duration, unit: f64) -> Duration {
+    pub(crate) fn pause(&mut self, is_queued: bool, backoff_unit: Duration, unit: f64) -> Duration {
         self.yields = if is_queued { 0 } else { self.yields.saturating_sub(1) };
-        let window = |doublings: u32| slot.saturating_mul(1 << doublings).mul_f64(unit);
+        let window = |doublings: u32| backoff_unit.saturating_mul(1 << doublings).mul_f64(unit);
         match self.collisions {
             // In a queue, one denial usually means that the release had not reached every node yet.
             // Later pauses are short too, because they delay all calls behind this one.
             0 | 1 if is_queued => Duration::ZERO,
-            _ if is_queued => SHORTEST_SLOT.saturating_add(window(self.collisions - 2)),
+            _ if is_queued => MIN_BACKOFF_UNIT.saturating_add(window(self.collisions - 2)),
             0 if self.yields == 0 => Duration::ZERO,
-            _ => slot.saturating_add(window(self.collisions + 1)),
+            _ => backoff_unit.saturating_add(window(self.collisions + 1)),
         }
     }
 }
@@ -233,8 +233,8 @@ pub(crate) struct Pacing<'a> {
     pub(crate) limit: WaitLimit,
     pub(crate) delays: Delays<'a>,
     pub(crate) entropy: &'a Entropy,
-    /// See [`slot`].
-    pub(crate) slot: Duration,
+    /// See [`backoff_unit`].
+    pub(crate) backoff_unit: Duration,
     /// Whether the call has yet to make an attempt, because others were already waiting.
     pub(crate) is_untried: bool,
     pub(crate) has_default_retry: bool,
@@ -267,12 +267,12 @@ impl Timing {
 impl Pacing<'_> {
     /// Plans the next pause. `is_denied` means that another client holds the lock or wants it.
     pub(crate) fn plan(&mut self, now: Instant, is_denied: bool) -> Timing {
-        let slot = self.slot;
+        let backoff_unit = self.backoff_unit;
         let is_untried = self.is_untried;
         let mut reserve = self.delays.shortest();
         if is_untried {
             // This attempt may be the only one, so its replies need time to arrive.
-            reserve = reserve.max(slot.saturating_mul(3));
+            reserve = reserve.max(backoff_unit.saturating_mul(3));
         }
         if let Some(wait_for) = self.limit.wait_for {
             // One pause of a server can inflate the estimate of a round trip for a long time.

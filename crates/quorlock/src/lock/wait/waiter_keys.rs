@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 use crate::lock::wait::local_queue::LocalQueues;
-use crate::lock::wait::timing::{AverageRoundTrip, ENTRY_TTL, SlowNodes, slot};
+use crate::lock::wait::timing::{AverageRoundTrip, ENTRY_TTL, SlowNodes, backoff_unit};
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, NodeRequest, Verb};
 use crate::quorum::node::WakePolicy;
@@ -54,9 +54,9 @@ impl Caller<'_> {
         self.spec.access == Access::Shared
     }
 
-    /// See [`slot`].
-    pub(crate) fn slot(&self) -> Duration {
-        slot(self.round_trip.average())
+    /// See [`backoff_unit`].
+    pub(crate) fn backoff_unit(&self) -> Duration {
+        backoff_unit(self.round_trip.average())
     }
 
     /// Returns the time that is `span` from now.

@@ -84,7 +84,7 @@ impl<'a> Watch<'a> {
     /// Starts or continues watching. Begins with the node `fallback` unless a better one is known.
     pub(super) fn start(&mut self, fallback: usize) {
         let caller = self.caller;
-        let timeout = node_timeout(caller.slot());
+        let timeout = node_timeout(caller.backoff_unit());
         let widen_at = *self.widen_at.get_or_insert_with(|| caller.after(timeout));
         let wanted = if widen_at <= caller.now() || self.views.contains(&NodeView::Unavailable) {
             caller.nodes.all()
@@ -192,7 +192,7 @@ impl<'a> Watch<'a> {
     /// Returns whether the watched nodes should have replied by now.
     fn has_had_time(&self) -> bool {
         let watched_for = self.caller.now().saturating_duration_since(self.watched_since);
-        watched_for >= self.caller.slot().saturating_mul(2)
+        watched_for >= self.caller.backoff_unit().saturating_mul(2)
     }
 
     fn is_wide(&self) -> bool {

@@ -3,7 +3,7 @@
 //! An attempt that takes too long may be stuck, or may be the only one with time to finish on a slow
 //! network. It is therefore reported as failed and joined by another, but it continues.
 //!
-//! The timeout and the backoff can together take three seconds, which may be longer than a lease has
+//! The timeout and the backoff can together take three seconds, which may be longer than a lock has
 //! left. While renewals are failing, attempts are *urgent* and start at shorter intervals.
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(super) const RECONNECT: Retry =
 /// The maximum number of concurrent connection attempts to one node.
 const MAX_ATTEMPTS: usize = 2;
 /// The same for urgent attempts. At a hundred attempts per TTL, each attempt has 7% of the TTL to
-/// finish, which is more than a lease has to spare.
+/// finish, which is more than a lock has to spare.
 const MAX_URGENT_ATTEMPTS: usize = 8;
 /// How many times longer the interval between concurrent urgent attempts is while the node may
 /// merely be slow.

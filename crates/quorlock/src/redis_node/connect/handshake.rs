@@ -33,7 +33,7 @@ use crate::redis_node::wire::notices::{NoticeReceiver, Subscribed, subscribe};
 use crate::redis_node::wire::pipeline::Driver;
 use crate::redis_node::wire::tracking::{Invalidations, Receiver};
 use crate::redis_node::wire::transport::{Connector, ReadLimited, Step};
-use crate::runtime::event_loop::WriteCoalescer;
+use crate::runtime::event_loop::ConnectionTask;
 
 /// Everything that is needed to connect to one node.
 pub(crate) struct Dialer {
@@ -44,7 +44,7 @@ pub(crate) struct Dialer {
     pub(crate) group: Option<Arc<Group>>,
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) credentials: Credentials,
-    pub(crate) coalescer: WriteCoalescer,
+    pub(crate) connection_task: ConnectionTask,
     /// The recipient of notices about wait queues.
     pub(crate) subscription: OnceLock<Subscription>,
     /// Tells how far the first connection attempt has come.
@@ -143,7 +143,7 @@ impl ConnectAttempt<'_> {
             notices.receive(&push);
         };
         let (pipeline, mut driver) =
-            Driver::new(ReadLimited::new(wire), dialer.coalescer.clone(), on_push);
+            Driver::new(ReadLimited::new(wire), dialer.connection_task.clone(), on_push);
         let mut commands =
             Box::pin(self.set_up(route, handshake, Arc::clone(&pipeline), invalidations));
         let end = tokio::select! {

@@ -42,7 +42,7 @@
 //!   then assumed to overlap for one TTL, and a release confirmed in that period is repeated a TTL
 //!   later.
 //!
-//! [`Verb::UpdateRecord`] is sent again only in the first case, and only until its lease expires.
+//! [`Verb::UpdateRecord`] is sent again only in the first case, and only until its lock expires.
 //!
 //! Comments in this file cite the numbered invariants in `redis_node/mod.rs`.
 

@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_is_resent_only_until_its_lease_expires() {
+    fn an_update_is_resent_only_until_its_lock_expires() {
         let (mut outbox, now) = (Outbox::default(), SystemClock.now());
         let update = NodeRequest { asked: now, ..request(Verb::UpdateRecord { within_ms: 10 }) };
         outbox.add(Arc::new(Inbox::new(update, 1, WakePolicy::Each)));

@@ -19,7 +19,7 @@ use crate::redis_node::wire::login::{Handshake, closed_without_reply, log_in};
 use crate::redis_node::wire::pipeline::Driver;
 use crate::redis_node::wire::transport::{Abort, ReadLimited};
 use crate::runtime::clock::sleep;
-use crate::runtime::event_loop::WriteCoalescer;
+use crate::runtime::event_loop::ConnectionTask;
 
 /// The maximum size of one answer. That of the largest supported group has about 40 kB.
 const MAX_ANSWER_BYTES: usize = 256 << 10;
@@ -129,7 +129,7 @@ impl Contact {
         let wire = group.connector.connect(group.server(endpoint), abort).await;
         let wire = wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
         let (pipeline, driver) =
-            Driver::new(ReadLimited::new(wire), WriteCoalescer::default(), drop);
+            Driver::new(ReadLimited::new(wire), ConnectionTask::default(), drop);
         let asked_at = group.clock.now();
         Ok(Self { pipeline, driver, memory: sentinel::Memory::default(), asked_at, traits: None })
     }

@@ -26,7 +26,7 @@ impl Observer for Anomalies {
     }
 }
 
-/// A set of nodes that have just confirmed a lease.
+/// A set of nodes that have just confirmed a lock.
 struct Fixture {
     nodes: Arc<Nodes>,
     scripted: Vec<Arc<Scripted>>,
@@ -57,7 +57,7 @@ impl Fixture {
         self.extend_before(spec().validity.length()).await
     }
 
-    /// Runs a renewal for a lease whose deadline is `left` from now.
+    /// Runs a renewal for a lock whose deadline is `left` from now.
     async fn extend_before(&self, left: Duration) -> Result<Extended, ExtendFailure> {
         let now = SystemClock.now();
         let old = now + left;
@@ -106,7 +106,7 @@ async fn fast_clocks_on_a_minority_are_reported_and_the_renewal_succeeds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fast_clocks_on_a_majority_fail_the_renewal_without_losing_the_lease() {
+async fn fast_clocks_on_a_majority_fail_the_renewal_without_losing_the_lock() {
     for gone in 0..=2 {
         let fixture = Fixture::of(5);
         advance_ms(300).await;
@@ -164,7 +164,7 @@ async fn no_clock_anomaly_is_reported_without_a_baseline() {
 
 /// A third of the TTL is 333 ms.
 #[tokio::test(start_paused = true)]
-async fn in_the_last_third_of_a_lease_a_key_that_may_have_been_set_late_does_not_count() {
+async fn in_the_last_third_of_a_lock_a_key_that_may_have_been_set_late_does_not_count() {
     for (is_known, left, found, counts) in [
         (false, 300, 633, true),
         (false, 300, 634, false),
@@ -209,7 +209,7 @@ async fn a_key_that_may_have_been_set_late_counts_on_a_node_that_has_kept_its_da
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repair_confirmed_in_the_last_third_of_the_lease_sets_no_baseline() {
+async fn a_repair_confirmed_in_the_last_third_of_the_lock_sets_no_baseline() {
     for (late, is_known) in [(600, true), (700, false)] {
         let fixture = Fixture::of(3);
         fixture.find(1..3, 1_000);

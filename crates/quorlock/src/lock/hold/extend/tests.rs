@@ -33,7 +33,7 @@ async fn a_renewal_succeeds_if_a_quorum_has_the_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_undecided_renewal_does_not_lose_the_lease() {
+async fn an_undecided_renewal_does_not_lose_the_lock() {
     let (nodes, scripted) = nodes(5);
     scripted[..2].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
     scripted[2].plan(Verb::Extend, [None]);
@@ -138,18 +138,18 @@ mod repair {
         let kept = extended(&nodes).await;
         repair(&nodes, &spec(), &lock_value(), kept);
         // The renewal no longer counts, so this is the only operation in progress.
-        nodes.coalescer.begin_operation();
-        nodes.coalescer.begin_iteration();
-        assert!(!nodes.coalescer.defers_write(|| true, std::task::Waker::noop()));
-        nodes.coalescer.begin_operation();
-        nodes.coalescer.begin_iteration();
+        nodes.connection_task.begin_operation();
+        nodes.connection_task.begin_iteration();
+        assert!(!nodes.connection_task.defers_write(|| true, std::task::Waker::noop()));
+        nodes.connection_task.begin_operation();
+        nodes.connection_task.begin_iteration();
         assert!(
-            nodes.coalescer.defers_write(|| true, std::task::Waker::noop()),
+            nodes.connection_task.defers_write(|| true, std::task::Waker::noop()),
             "a write should be deferred with two operations in progress"
         );
     }
 
-    /// Renews a lease with known gaps. Returns the nodes to repair and how long the renewal took.
+    /// Renews a lock with known gaps. Returns the nodes to repair and how long the renewal took.
     async fn extend_with_gaps(
         plans: [Option<(Duration, Reply)>; 5],
         gaps: NodeSet,

@@ -1,4 +1,4 @@
-//! Tests when and why a lease ends and how its deadline moves, using tokio's paused clock.
+//! Tests when and why a lock ends and how its deadline moves, using tokio's paused clock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use tokio::time::advance;
 
 use crate::error::LostReason;
-use crate::lock::hold::lifetime::{LeaseState, Lifetime};
+use crate::lock::hold::lifetime::{Lifetime, LockState};
 use crate::lock::scripted::{lock_value, spec};
 use crate::observe::EventSink;
 use crate::runtime::clock::{Clock, SystemClock};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Returns a lease for [`spec`] that begins now. Its loss is reported 10 ms before the deadline.
-fn lease(valid_for: Duration, max_hold: Option<Duration>) -> Lifetime {
+/// Returns a lock for [`spec`] that begins now. Its loss is reported 10 ms before the deadline.
+fn lifetime(valid_for: Duration, max_hold: Option<Duration>) -> Lifetime {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
     let until = clock.now() + valid_for;
     Lifetime::begin(until, max_hold, &spec(), &lock_value(), &clock, &EventSink::default())
@@ -24,7 +24,7 @@ fn now() -> Instant {
     SystemClock.now()
 }
 
-/// Waits for the lease to end, and returns the elapsed time and the reason.
+/// Waits for the lock to end, and returns the elapsed time and the reason.
 async fn end_of(life: &Lifetime) -> (Duration, LostReason) {
     let begun = now();
     let reason = life.ended().await;
@@ -33,7 +33,7 @@ async fn end_of(life: &Lifetime) -> (Duration, LostReason) {
 
 #[tokio::test(start_paused = true)]
 async fn a_loss_is_reported_before_the_deadline() {
-    let life = lease(100 * MS, None);
+    let life = lifetime(100 * MS, None);
     assert_eq!(end_of(&life).await, (90 * MS, LostReason::Expired));
     assert!(!life.is_valid());
     assert_eq!(life.valid_for(), Duration::ZERO);
@@ -41,24 +41,24 @@ async fn a_loss_is_reported_before_the_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn the_end_of_max_hold_is_reported_five_milliseconds_early() {
-    assert_eq!(end_of(&lease(100 * MS, Some(60 * MS))).await, (55 * MS, LostReason::MaxHold));
+    assert_eq!(end_of(&lifetime(100 * MS, Some(60 * MS))).await, (55 * MS, LostReason::MaxHold));
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_end_of_a_very_short_max_hold_is_reported_halfway() {
-    assert_eq!(end_of(&lease(100 * MS, Some(8 * MS))).await, (4 * MS, LostReason::MaxHold));
+    assert_eq!(end_of(&lifetime(100 * MS, Some(8 * MS))).await, (4 * MS, LostReason::MaxHold));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_ends_before_max_hold_is_reported_as_expired() {
-    let life = lease(100 * MS, Some(900 * MS));
+async fn a_lock_that_ends_before_max_hold_is_reported_as_expired() {
+    let life = lifetime(100 * MS, Some(900 * MS));
     assert!(!life.is_at_hold_end());
     assert_eq!(end_of(&life).await, (90 * MS, LostReason::Expired));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_renewal_moves_the_deadline_no_further_than_max_hold() {
-    let life = lease(100 * MS, Some(300 * MS));
+    let life = lifetime(100 * MS, Some(300 * MS));
     assert_eq!(life.valid_for(), 100 * MS);
     assert!(life.move_deadline(now() + 200 * MS));
     assert_eq!(life.valid_for(), 200 * MS);
@@ -70,19 +70,19 @@ async fn a_renewal_moves_the_deadline_no_further_than_max_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_after_the_deadline_reports_why_the_lease_ended() {
+async fn a_release_after_the_deadline_reports_why_the_lock_ended() {
     for (max_hold, reason) in [(None, LostReason::Expired), (Some(50 * MS), LostReason::MaxHold)] {
-        let life = lease(100 * MS, max_hold);
+        let life = lifetime(100 * MS, max_hold);
         advance(100 * MS).await;
         assert_eq!(life.end(SystemClock.now()), Err(reason));
         assert_eq!(life.held_until(), None);
     }
-    assert_eq!(lease(100 * MS, None).end(SystemClock.now()), Ok(()));
+    assert_eq!(lifetime(100 * MS, None).end(SystemClock.now()), Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_lease_stays_lost_and_its_lock_value_is_retired() {
-    let life = lease(100 * MS, None);
+async fn a_lost_lock_stays_lost_and_its_lock_value_is_retired() {
+    let life = lifetime(100 * MS, None);
     life.lose(LostReason::MajorityGone);
     assert!(life.lock_value.is_retired());
     assert!(!life.move_deadline(now() + 200 * MS));
@@ -92,7 +92,7 @@ async fn a_lost_lease_stays_lost_and_its_lock_value_is_retired() {
 
 #[tokio::test(start_paused = true)]
 async fn expiry_takes_precedence_over_a_later_reason_for_the_loss() {
-    let life = lease(10 * MS, None);
+    let life = lifetime(10 * MS, None);
     advance(10 * MS).await;
     life.lose(LostReason::MajorityGone);
     assert_eq!(life.ended().await, LostReason::Expired);
@@ -100,10 +100,10 @@ async fn expiry_takes_precedence_over_a_later_reason_for_the_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn a_loss_reported_late_mentions_that_the_process_was_paused() {
-    let in_time = lease(100 * MS, None);
+    let in_time = lifetime(100 * MS, None);
     in_time.ended().await;
     assert!(!in_time.lost_error().to_string().contains("paused"), "{}", in_time.lost_error());
-    let late = lease(100 * MS, None);
+    let late = lifetime(100 * MS, None);
     advance(7_090 * MS).await;
     assert_eq!(late.ended().await, LostReason::Expired);
     assert!(
@@ -111,7 +111,7 @@ async fn a_loss_reported_late_mentions_that_the_process_was_paused() {
         "{}",
         late.lost_error()
     );
-    let ended = lease(100 * MS, Some(50 * MS));
+    let ended = lifetime(100 * MS, Some(50 * MS));
     advance(7_090 * MS).await;
     assert_eq!(ended.ended().await, LostReason::MaxHold);
     assert!(!ended.lost_error().to_string().contains("paused"), "{}", ended.lost_error());
@@ -125,16 +125,16 @@ fn at(ms: u64) -> Instant {
 
 #[test]
 fn a_renewal_before_the_deadline_only_moves_it_forward() {
-    let mut state = LeaseState::Held { until: at(10) };
+    let mut state = LockState::Held { until: at(10) };
     assert!(state.move_deadline(at(9), at(20)));
     assert!(state.move_deadline(at(9), at(15)));
-    assert_eq!(state, LeaseState::Held { until: at(20) });
+    assert_eq!(state, LockState::Held { until: at(20) });
 }
 
 #[test]
-fn a_renewal_at_or_after_the_deadline_does_not_revive_the_lease() {
+fn a_renewal_at_or_after_the_deadline_does_not_revive_the_lock() {
     for late in [10, 11] {
-        let mut state = LeaseState::Held { until: at(10) };
+        let mut state = LockState::Held { until: at(10) };
         assert!(!state.move_deadline(at(late), at(20)));
         assert!(!state.is_held_at(at(late)));
     }
@@ -142,11 +142,11 @@ fn a_renewal_at_or_after_the_deadline_does_not_revive_the_lease() {
 
 #[test]
 fn lost_and_released_are_final() {
-    for end in [LeaseState::Lost(LostReason::Expired), LeaseState::Released] {
-        let mut state = LeaseState::Held { until: at(10) };
+    for end in [LockState::Lost(LostReason::Expired), LockState::Released] {
+        let mut state = LockState::Held { until: at(10) };
         assert!(state.end(end));
         assert!(!state.move_deadline(at(1), at(20)));
-        assert!(!state.end(LeaseState::Released));
+        assert!(!state.end(LockState::Released));
         assert!(!state.is_held_at(at(1)));
         assert_eq!(state, end);
     }

@@ -1,4 +1,4 @@
-//! Tests automatic renewal and its schedule against scripted nodes.
+//! Tests automatic renewal and its queue against scripted nodes.
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +12,8 @@ use crate::lock::scripted::{KEPT, Scripted, acquire, after, lock_value, nodes, s
 use crate::observe::{Event, EventSink, Observer};
 use crate::quorum::Nodes;
 use crate::quorum::message::{Reply, Verb};
-use crate::quorum::spec::{LockSpec, Validity};
+use crate::quorum::spec::LockSpec;
+use crate::quorum::validity::Validity;
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::Entropy;
 use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
@@ -24,16 +25,16 @@ pub(crate) const MS: Duration = Duration::from_millis(1);
 /// the tests check the formula instead of repeating it.
 const NOTICE: Duration = Duration::from_millis(10);
 
-/// A registered lease and its renewer.
+/// A registered lock and its renewer.
 struct Holding {
     kept: Registration,
     _renewer: Renewer,
 }
 
 impl Deref for Holding {
-    type Target = HeldLease;
+    type Target = HeldLock;
 
-    fn deref(&self) -> &HeldLease {
+    fn deref(&self) -> &HeldLock {
         &self.kept.held
     }
 }
@@ -42,7 +43,7 @@ pub(crate) fn renewer(nodes: &Nodes) -> Renewer {
     Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&nodes.spawner))
 }
 
-fn kept(nodes: &Nodes, held: HeldLease, auto_extend: AutoExtend) -> Holding {
+fn kept(nodes: &Nodes, held: HeldLock, auto_extend: AutoExtend) -> Holding {
     let renewer = renewer(nodes);
     Holding {
         kept: renewer.register(Arc::new(held), auto_extend, SystemClock.now()),
@@ -54,9 +55,9 @@ pub(crate) async fn held(
     nodes: &Arc<Nodes>,
     spec: LockSpec,
     max_hold: Option<Duration>,
-) -> HeldLease {
+) -> HeldLock {
     let won = acquire(nodes, &spec, lock_value(), SystemClock.now()).await.unwrap();
-    HeldLease::new(nodes, spec, won, max_hold, &Arc::new(Entropy::seeded(1)))
+    HeldLock::new(nodes, spec, won, max_hold, &Arc::new(Entropy::seeded(1)))
 }
 
 async fn hold(nodes: &Arc<Nodes>, max_hold: Option<Duration>, auto_extend: AutoExtend) -> Holding {
@@ -72,7 +73,7 @@ pub(crate) fn extends(node: &Scripted) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_is_renewed_every_third_of_the_ttl() {
+async fn a_lock_is_renewed_every_third_of_the_ttl() {
     let (nodes, scripted) = nodes(5);
     let held = hold(&nodes, None, AutoExtend::On).await;
     tokio::time::sleep(spec().validity.ttl() * 20).await;
@@ -134,7 +135,7 @@ async fn g5_a_loss_is_reported_during_a_renewal_even_if_no_caller_waits_for_it()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_without_auto_renew_lasts_one_ttl() {
+async fn a_lock_without_auto_renew_lasts_one_ttl() {
     let (nodes, scripted) = nodes(3);
     let held = hold(&nodes, None, AutoExtend::Off).await;
     let until = held.life.held_until().unwrap();
@@ -144,7 +145,7 @@ async fn a_lease_without_auto_renew_lasts_one_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_ends_at_its_maximum_hold_time() {
+async fn a_lock_ends_at_its_maximum_hold_time() {
     let (nodes, _scripted) = nodes(3);
     let begun = SystemClock.now();
     let held = hold(&nodes, Some(3_500 * MS), AutoExtend::On).await;
@@ -200,10 +201,10 @@ async fn a_short_renewal_covers_the_old_deadline_and_a_release_covers_the_longes
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_sent_for_a_lease_whose_deadline_has_passed() {
+async fn nothing_is_sent_for_a_lock_whose_deadline_has_passed() {
     let (nodes, scripted) = nodes(3);
     let held = held(&nodes, spec(), None).await;
-    // The lease is not registered with a renewal task, so nothing has marked it as lost.
+    // The lock is not registered with a renewal task, so nothing has marked it as lost.
     SystemClock.sleep_until(held.life.held_until().unwrap()).await;
     let extended = held.extend(spec().validity).await;
     assert!(matches!(extended, Err(Error::Lost { reason: LostReason::Expired, .. })));
@@ -211,7 +212,7 @@ async fn nothing_is_sent_for_a_lease_whose_deadline_has_passed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lease_ends_immediately_when_a_majority_has_lost_the_keys() {
+async fn the_lock_ends_immediately_when_a_majority_has_lost_the_keys() {
     let (nodes, scripted) = nodes(5);
     let held = hold(&nodes, None, AutoExtend::On).await;
     scripted[..3].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
@@ -224,7 +225,7 @@ async fn the_lease_ends_immediately_when_a_majority_has_lost_the_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g6_a_reply_after_the_deadline_does_not_revive_the_lease() {
+async fn g6_a_reply_after_the_deadline_does_not_revive_the_lock() {
     let (nodes, scripted) = nodes(3);
     let held = hold(&nodes, None, AutoExtend::Off).await;
     scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(40, KEPT)]));
@@ -245,7 +246,7 @@ async fn extends_after(granted: NodeSet) -> usize {
     scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Kept { found })]));
     let won = acquire(&nodes, &spec(), lock_value(), SystemClock.now()).await.unwrap();
     let won = Acquired { granted, lock_value: lock_value(), ..won };
-    let held = HeldLease::new(&nodes, spec(), won, None, &Arc::new(Entropy::seeded(1)));
+    let held = HeldLock::new(&nodes, spec(), won, None, &Arc::new(Entropy::seeded(1)));
     tokio::time::sleep(300 * MS).await;
     let until = held.life.held_until();
     while held.extend(spec().validity).await.is_err() {
@@ -261,7 +262,7 @@ async fn timely_grants_are_the_baselines_for_the_first_renewal() {
     assert_eq!(extends_after(NodeSet::first(3)).await, 2);
     assert_eq!(extends_after(NodeSet::first(2)).await, 2);
     assert_eq!(extends_after(NodeSet::first(1)).await, 1);
-    // A resumed lease has no granting nodes.
+    // A resumed lock has no granting nodes.
     assert_eq!(extends_after(NodeSet::EMPTY).await, 1);
 }
 
@@ -296,13 +297,13 @@ async fn no_renewal_is_sent_after_the_release() {
     assert!(releasing.report().await.is_confirmed());
     assert_eq!(ended.now_or_never(), Some(LostReason::Released));
     held.kept.unregister();
-    assert_eq!(Arc::strong_count(&held.kept.held), 1, "the schedule should have dropped the lease");
+    assert_eq!(Arc::strong_count(&held.kept.held), 1, "the queue should have dropped the lock");
     tokio::time::sleep(5_000 * MS).await;
     assert!(scripted.iter().all(|node| node.asked().last() == Some(&Verb::Release)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_task_renews_many_leases_and_exits_after_the_last() {
+async fn one_task_renews_many_locks_and_exits_after_the_last() {
     let (nodes, scripted) = nodes(3);
     let spawner = Arc::new(Counting::default());
     let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&spawner) as Arc<dyn Spawner>);
@@ -314,7 +315,7 @@ async fn one_task_renews_many_leases_and_exits_after_the_last() {
     tokio::time::sleep(spec().validity.ttl() * 3).await;
     assert!(all.iter().all(|kept| kept.held.life.is_valid()));
     let each = extends(&scripted[0]) as f64 / 200.0;
-    assert!((9.0..=10.5).contains(&each), "{each} renewals per lease in 3 TTLs");
+    assert!((9.0..=10.5).contains(&each), "{each} renewals per lock in 3 TTLs");
     drop(renewer);
     // Two tasks have started: the renewal task, and the empty task from `Spawner::let_run`.
     assert_eq!(spawner.counts(), [2, 1]);
@@ -327,7 +328,7 @@ async fn one_task_renews_many_leases_and_exits_after_the_last() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_lease_that_is_due_first_is_renewed_in_time() {
+async fn a_new_lock_that_is_due_first_is_renewed_in_time() {
     let (nodes, _scripted) = nodes(3);
     let renewer = renewer(&nodes);
     let long = LockSpec { validity: Validity::new(3_600_000 * MS, 0.01).unwrap(), ..spec() };
@@ -336,13 +337,13 @@ async fn a_new_lease_that_is_due_first_is_renewed_in_time() {
         let kept = renewer.register(held, AutoExtend::On, SystemClock.now());
         tokio::time::sleep(2_000 * MS).await;
         assert!(kept.held.life.is_valid());
-        // Leak the registration so that the lease stays in the schedule.
+        // Leak the registration so that the lock stays in the queue.
         std::mem::forget(kept);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn consecutive_leases_rarely_wake_the_renewal_task() {
+async fn consecutive_locks_rarely_wake_the_renewal_task() {
     let (nodes, _scripted) = nodes(3);
     let spawner = Arc::new(Counting::default());
     let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&spawner) as Arc<dyn Spawner>);
@@ -351,32 +352,32 @@ async fn consecutive_leases_rarely_wake_the_renewal_task() {
         drop(renewer.register(held, AutoExtend::On, SystemClock.now()));
         tokio::task::yield_now().await;
     }
-    // Each wakeup of the renewal task spawns an empty task. That happens for the first lease and
-    // for each lease that is due before all earlier ones, about five in a hundred.
+    // Each wakeup of the renewal task spawns an empty task. That happens for the first lock and for
+    // each lock that is due before all earlier ones, about five in a hundred.
     assert!(spawner.counts()[0] < 20, "{:?}", spawner.counts());
     let last = Arc::new(held(&nodes, spec(), None).await);
     let kept = renewer.register(last, AutoExtend::On, SystemClock.now());
     tokio::time::sleep(spec().validity.ttl() * 3).await;
-    assert!(kept.held.life.is_valid(), "a later lease should still be renewed");
+    assert!(kept.held.life.is_valid(), "a later lock should still be renewed");
 }
 
 #[tokio::test(start_paused = true)]
 async fn leases_that_are_nearly_due_join_the_batch() {
     let (nodes, _) = nodes(3);
-    let schedule = Schedule::new(None);
+    let queue = RenewalQueue::new(None);
     let mut all = Vec::new();
     for _ in 0..200 {
         let held = Arc::new(held(&nodes, spec(), None).await);
         // The renewal interval is 333 ms, so the batch window (1/32 of it) is about 10 ms.
-        schedule.add(&held, Some(held.now() + (100 + all.len() as u32) * MS));
+        queue.add(&held, Some(held.now() + (100 + all.len() as u32) * MS));
         all.push(held);
     }
     let begun = SystemClock.now();
-    assert_eq!(schedule.due(begun + 99 * MS).len(), 0);
-    assert_eq!(schedule.due(begun + 100 * MS).len(), 11);
-    assert_eq!(schedule.due(begun + 100 * MS).len(), 0, "a lease should be returned only once");
-    assert_eq!(schedule.due(begun + 210 * MS).len(), 110, "all due leases should be returned");
-    assert_eq!(schedule.due(begun + 300 * MS).len(), 79);
+    assert_eq!(queue.due(begun + 99 * MS).len(), 0);
+    assert_eq!(queue.due(begun + 100 * MS).len(), 11);
+    assert_eq!(queue.due(begun + 100 * MS).len(), 0, "a lock should be returned only once");
+    assert_eq!(queue.due(begun + 210 * MS).len(), 110, "all due locks should be returned");
+    assert_eq!(queue.due(begun + 300 * MS).len(), 79);
 }
 
 /// A spawner that counts how many tasks have started and finished.
@@ -437,7 +438,7 @@ async fn a_panicking_observer_does_not_stop_any_renewals() {
 }
 
 #[test]
-fn each_runtime_renews_the_leases_that_were_acquired_on_it() {
+fn each_runtime_renews_the_locks_that_were_acquired_on_it() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let spawner = Arc::new(TokioSpawner::default());
     let renewer = Renewer::new(Arc::new(SystemClock), spawner);
@@ -449,16 +450,16 @@ fn each_runtime_renews_the_leases_that_were_acquired_on_it() {
     let (passing, home) = (runtime(), runtime());
     let gone = passing.block_on(register());
     let stays = home.block_on(register());
-    assert_eq!(lock(&renewer.schedules).len(), 2);
+    assert_eq!(lock(&renewer.queues).len(), 2);
     drop(passing);
-    assert_eq!(Arc::strong_count(&gone.held), 1, "the stopped task should have dropped the lease");
+    assert_eq!(Arc::strong_count(&gone.held), 1, "the stopped task should have dropped the lock");
     assert_eq!(Arc::strong_count(&stays.held), 2);
     drop(gone);
     let last = runtime().block_on(register());
     assert_eq!(
-        lock(&renewer.schedules).len(),
+        lock(&renewer.queues).len(),
         2,
-        "the schedule of a dropped runtime should be discarded"
+        "the queue of a dropped runtime should be discarded"
     );
     drop((last, stays));
 }

@@ -24,7 +24,7 @@ pub(crate) use self::batch::Batchable;
 use self::batch::{Awaited, KEPT_REPLIES, MAX_BATCH, SendQueue};
 use self::decoder::Decoder;
 use crate::redis_node::wire::transport::ReadLimited;
-use crate::runtime::event_loop::WriteCoalescer;
+use crate::runtime::event_loop::ConnectionTask;
 use crate::runtime::lock;
 
 /// The number of completed requests after which a poll returns, even if more replies are available.
@@ -139,7 +139,7 @@ pub(crate) struct Driver<R: Batchable> {
     /// Whether the server has stopped accepting data. Replies that it already sent can still be
     /// read.
     is_write_closed: bool,
-    coalescer: WriteCoalescer,
+    connection_task: ConnectionTask,
     on_push: Box<dyn Fn(PushInfo) + Send>,
 }
 
@@ -148,7 +148,7 @@ impl<R: Batchable> Driver<R> {
     /// messages.
     pub(crate) fn new(
         wire: ReadLimited,
-        coalescer: WriteCoalescer,
+        connection_task: ConnectionTask,
         on_push: impl Fn(PushInfo) + Send + 'static,
     ) -> (Arc<Pipeline<R>>, Self) {
         let queue = Mutex::new(SendQueue::new());
@@ -168,7 +168,7 @@ impl<R: Batchable> Driver<R> {
             parts: Vec::new(),
             is_flushed: true,
             is_write_closed: false,
-            coalescer,
+            connection_task,
             on_push: Box::new(on_push),
         };
         (pipeline, driver)
@@ -192,19 +192,19 @@ impl<R: Batchable> Driver<R> {
         self.pipeline.driver.register(cx.waker());
         // While several callers are waiting for replies, writes are deferred briefly so that they
         // can be combined (see `runtime/event_loop.rs`).
-        if !self.coalescer.defers_write(|| self.has_output(), cx.waker()) {
+        if !self.connection_task.defers_write(|| self.has_output(), cx.waker()) {
             self.write(cx);
         }
         let mut received = 0;
         let end = loop {
             if received >= REPLIES_PER_POLL {
-                self.coalescer.note_replies();
+                self.connection_task.note_replies();
                 return Poll::Ready(Ok(()));
             }
             match self.decoder.poll_next(&mut self.wire, cx) {
                 Poll::Pending if received == 0 => return Poll::Pending,
                 Poll::Pending => {
-                    self.coalescer.note_replies();
+                    self.connection_task.note_replies();
                     return Poll::Ready(Ok(()));
                 }
                 Poll::Ready(Ok(Value::Push { kind, data })) if !self.is_reply(&kind) => {

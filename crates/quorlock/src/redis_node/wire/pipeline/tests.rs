@@ -60,7 +60,7 @@ fn connection(
     let received = Arc::clone(&pushes);
     let (pipeline, driver) = Driver::new(
         ReadLimited::new(Box::new(client)),
-        WriteCoalescer::default(),
+        ConnectionTask::default(),
         move |push: PushInfo| {
             lock(&received).push(push.kind);
         },
