@@ -2,7 +2,7 @@
 //! request or a run.
 //!
 //! `serve` and everything above it is the program from `docs/library.md`, where `serve` is called
-//! `main`. The `deployment` module starts three replicas of it, and stops them with SIGTERM while one
+//! `main`. The `deployment` module starts three instances of it, and stops them with SIGTERM while one
 //! is working.
 //!
 //! ```sh
@@ -10,11 +10,11 @@
 //!     cargo run -p quorlock --features schedule --example service
 //! ```
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::extract::{Path, State};
 use axum::{Router, http::StatusCode, routing::post};
-use quorlock::{Error, JobRun, Redlock};
+use quorlock::{Error, Redlock};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -38,7 +38,11 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
         stop.cancel();
         received
     };
-    let reports = job.run_until(stop.cancelled(), report, |error| eprintln!("{error}"));
+    let reports = job.run_until(
+        stop.cancelled(),
+        async |run| report(run.scheduled_at()).await,
+        |error| eprintln!("{error}"), // This logs failed attempts, missed runs and outages.
+    );
     // This returns when the last request has been answered and any run has finished.
     let (received, served, ()) = tokio::join!(signal, server.into_future(), reports);
     tasks.close();
@@ -67,9 +71,9 @@ async fn ship(order: u64) {
     println!("shipping order {order}, unless it has been shipped");
 }
 
-async fn report(run: JobRun) -> std::io::Result<()> {
-    println!("reporting on the five minutes before {:?}", run.scheduled_at());
-    tokio::time::sleep(Duration::from_secs(1)).await; // This stands for the real work.
+async fn report(due: SystemTime) -> std::io::Result<()> {
+    println!("reporting on the five minutes before {due:?}");
+    tokio::time::sleep(Duration::from_secs(1)).await; // This stands in for the real work.
     println!("the report is finished");
     Ok(())
 }
@@ -98,27 +102,27 @@ mod deployment {
     use std::io::{BufRead, BufReader};
     use std::process::Command;
 
-    /// Starts three replicas, stops them during a run, and checks that this run is finished once.
+    /// Starts three instances, stops them during a run, and checks that this run is finished once.
     pub(super) fn run_three() -> Result<(), Box<dyn Error>> {
         let (output, writer) = std::io::pipe()?;
-        let mut replicas = Vec::new();
+        let mut instances = Vec::new();
         for _ in 0..3 {
             let mut command = Command::new(std::env::current_exe()?);
-            replicas
+            instances
                 .push(command.env("LISTEN", "127.0.0.1:0").stdout(writer.try_clone()?).spawn()?);
         }
         drop(writer);
 
-        // A replica that has just started joins the most recent run.
+        // An instance that has just started joins the most recent run.
         let mut lines = BufReader::new(output).lines();
-        let first = lines.next().ok_or("no replica has started the run")??;
+        let first = lines.next().ok_or("no instance has started the run")??;
         println!("{first}");
-        for replica in &replicas {
-            Command::new("sh").args(["-c", &format!("kill {}", replica.id())]).status()?;
+        for instance in &instances {
+            Command::new("sh").args(["-c", &format!("kill {}", instance.id())]).status()?;
         }
         let rest = lines.collect::<Result<Vec<_>, _>>()?;
-        for mut replica in replicas {
-            replica.wait()?;
+        for mut instance in instances {
+            instance.wait()?;
         }
         println!("{}", rest.join("\n"));
         assert_eq!(rest.first().map(String::as_str), Some("the report is finished"));
