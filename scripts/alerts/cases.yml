@@ -8,7 +8,12 @@ tests:
     alert_rule_test:
       - {eval_time: 9m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: []}
       - {eval_time: 12m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: []}
-      - {eval_time: 25m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: [{}]}
+      - eval_time: 25m
+        alertname: QuorlockOneMoreStopsNewLocks
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: New locks are failing, or will if one more node fails. Run `quorlock status`.
 
   - name: three nodes page after one failure
     interval: 1m
@@ -18,7 +23,12 @@ tests:
       - {series: 'quorlock_node_votes{instance="app",node="2"}', values: 1x19 0x20}
     alert_rule_test:
       - {eval_time: 15m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: []}
-      - {eval_time: 25m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: [{}]}
+      - eval_time: 25m
+        alertname: QuorlockOneMoreStopsNewLocks
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: New locks are failing, or will if one more node fails. Run `quorlock status`.
 
   - name: five nodes page after two failures
     interval: 1m
@@ -31,7 +41,12 @@ tests:
     alert_rule_test:
       - {eval_time: 5m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: []}
       - {eval_time: 15m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: []}
-      - {eval_time: 25m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: [{}]}
+      - eval_time: 25m
+        alertname: QuorlockOneMoreStopsNewLocks
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: New locks are failing, or will if one more node fails. Run `quorlock status`.
 
   - name: a node that fails requests is reported, unless another alert covers it
     interval: 1m
@@ -42,7 +57,12 @@ tests:
       - {series: 'quorlock_node_failing{instance="app",node="down"}', values: 1x40}
     alert_rule_test:
       - {eval_time: 12m, alertname: QuorlockNodeFailsRequests, exp_alerts: []}
-      - {eval_time: 18m, alertname: QuorlockNodeFailsRequests, exp_alerts: [{exp_labels: {node: full}}]}
+      - eval_time: 18m
+        alertname: QuorlockNodeFailsRequests
+        exp_alerts:
+          - exp_labels: {node: full, severity: warning}
+            exp_annotations:
+              summary: Node full fails requests. Run `quorlock doctor`.
       - {eval_time: 25m, alertname: QuorlockNodeFailsRequests, exp_alerts: []}
 
   - name: a stale file is reported, and keeps no other alert firing
@@ -59,16 +79,41 @@ tests:
       - {series: 'quorlock_history_jobs{instance="live"}', values: 2000x25 1999x34}
       - {series: 'quorlock_history_jobs{instance="stale"}', values: 2000x60}
     alert_rule_test:
-      - {eval_time: 20m, alertname: QuorlockJobOverdue, exp_alerts: [{exp_labels: {name: a}}]}
-      - {eval_time: 20m, alertname: QuorlockJobUnsuccessful, exp_alerts: [{exp_labels: {name: a}}]}
-      - {eval_time: 20m, alertname: QuorlockJobHistoryDamaged, exp_alerts: [{}]}
-      - {eval_time: 20m, alertname: QuorlockJobHistoryFull, exp_alerts: [{}]}
+      - eval_time: 20m
+        alertname: QuorlockJobOverdue
+        exp_alerts:
+          - exp_labels: {name: a, severity: warning}
+            exp_annotations:
+              summary: A job is overdue. Run `quorlock history a`.
+      - eval_time: 20m
+        alertname: QuorlockJobUnsuccessful
+        exp_alerts:
+          - exp_labels: {name: a, severity: warning}
+            exp_annotations:
+              summary: A job has not succeeded. Run `quorlock history a`, with `--forget` if it is retired.
+      - eval_time: 20m
+        alertname: QuorlockJobHistoryDamaged
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: The history of a job is damaged. Run `quorlock jobs`.
+      - eval_time: 20m
+        alertname: QuorlockJobHistoryFull
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: The history is full. Remove retired jobs with `quorlock history --forget NAME`.
       - {eval_time: 20m, alertname: QuorlockJobMetricsStale, exp_alerts: []}
       - {eval_time: 50m, alertname: QuorlockJobOverdue, exp_alerts: []}
       - {eval_time: 50m, alertname: QuorlockJobUnsuccessful, exp_alerts: []}
       - {eval_time: 50m, alertname: QuorlockJobHistoryDamaged, exp_alerts: []}
       - {eval_time: 50m, alertname: QuorlockJobHistoryFull, exp_alerts: []}
-      - {eval_time: 50m, alertname: QuorlockJobMetricsStale, exp_alerts: [{exp_labels: {instance: stale}}]}
+      - eval_time: 50m
+        alertname: QuorlockJobMetricsStale
+        exp_alerts:
+          - exp_labels: {instance: stale, severity: warning}
+            exp_annotations:
+              summary: The job metrics are missing or stale. Check the cron job that exports them.
 
   - name: missing metrics are reported as stale, and not as vanished jobs
     interval: 1m
@@ -76,7 +121,12 @@ tests:
       - {series: 'quorlock_history_read_timestamp_seconds{instance="gone"}', values: 0+60x10 stale}
       - {series: 'quorlock_job_missed_runs{instance="gone",name="a"}', values: 0x10 stale}
     alert_rule_test:
-      - {eval_time: 30m, alertname: QuorlockJobMetricsStale, exp_alerts: [{}]}
+      - eval_time: 30m
+        alertname: QuorlockJobMetricsStale
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: The job metrics are missing or stale. Check the cron job that exports them.
       - {eval_time: 30m, alertname: QuorlockJobVanished, exp_alerts: []}
 
   - name: a scheduled job that vanishes is reported for a day, or until it returns
@@ -89,6 +139,17 @@ tests:
       - {eval_time: 10m, alertname: QuorlockJobVanished, exp_alerts: []}
       - eval_time: 30m
         alertname: QuorlockJobVanished
-        exp_alerts: [{exp_labels: {name: back}}, {exp_labels: {name: lost}}]
-      - {eval_time: 60m, alertname: QuorlockJobVanished, exp_alerts: [{exp_labels: {name: lost}}]}
+        exp_alerts:
+          - exp_labels: {name: back, severity: warning}
+            exp_annotations:
+              summary: Job back has disappeared from the history. Check whether the nodes have lost data.
+          - exp_labels: {name: lost, severity: warning}
+            exp_annotations:
+              summary: Job lost has disappeared from the history. Check whether the nodes have lost data.
+      - eval_time: 60m
+        alertname: QuorlockJobVanished
+        exp_alerts:
+          - exp_labels: {name: lost, severity: warning}
+            exp_annotations:
+              summary: Job lost has disappeared from the history. Check whether the nodes have lost data.
       - {eval_time: 1490m, alertname: QuorlockJobVanished, exp_alerts: []}
