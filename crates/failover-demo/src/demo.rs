@@ -17,10 +17,10 @@ use crate::{
     ledger::{Audit, Ledger},
     live::View,
     nodes::{Fault, NodeAccess, Nodes, POLL_INTERVAL},
-    options::{Compared, Options, TTL},
+    options::{Compared, Options, TTL, is_svg},
     record::{Probe, Record},
     screen::{Screen, shows_dashboard},
-    workers::{Assignment, Workers},
+    workers::{Assignment, Pace, Workers},
 };
 
 /// The timeout for the demo's own pending releases at shutdown.
@@ -102,6 +102,11 @@ impl Demo {
             resource: LEDGER.to_owned(),
             ledger: ledger.path(),
             access: access.clone(),
+            pace: if options.report.as_deref().is_some_and(is_svg) {
+                Pace::visible(options.workers)
+            } else {
+                Pace::FAST
+            },
         };
         let workers = Workers::start(options.workers.into(), &work, clock, &record).await?;
         ledger.unlink();

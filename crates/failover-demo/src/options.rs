@@ -1,6 +1,9 @@
 //! Defines the command-line options.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use clap::{Parser, Subcommand, ValueEnum};
 use quorlock_testkit::Backend;
@@ -48,7 +51,7 @@ pub(crate) struct Options {
     pub(crate) json: Option<PathBuf>,
 
     /// Write the report to this file as an HTML page with a timeline. If the name ends in .svg,
-    /// write only the timeline
+    /// write only a simplified timeline, and hold the lock long enough to show each turn
     #[arg(long, value_name = "FILE.html")]
     pub(crate) report: Option<PathBuf>,
 
@@ -92,6 +95,11 @@ impl Options {
     pub(crate) fn is_worker(&self) -> bool {
         self.command.is_some()
     }
+}
+
+/// Returns whether the report at `path` is a picture instead of an HTML page.
+pub(crate) fn is_svg(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "svg")
 }
 
 /// Removes a leading `--` argument. The `cargo demo` alias already ends in `--`, but users often

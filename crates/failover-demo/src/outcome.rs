@@ -70,6 +70,17 @@ impl Percentiles {
         let at = |percent: usize| sorted.get((sorted.len() * percent).div_ceil(100).max(1) - 1);
         Self(at(50).copied().zip(at(99).copied()))
     }
+
+    /// Returns both values in milliseconds, as two columns of five characters.
+    pub(crate) fn columns(self) -> String {
+        let Some((median, high)) = self.0 else { return "    -     -".to_owned() };
+        let column = |duration: Duration| {
+            let millis = duration.as_secs_f64() * 1e3;
+            let decimals = if millis < 10.0 { 2 } else { 0 };
+            format!("{millis:5.decimals$}")
+        };
+        format!("{} {}", column(median), column(high))
+    }
 }
 
 impl fmt::Display for Percentiles {

@@ -19,6 +19,7 @@ use crate::{
     comparison::{self, Comparison},
     demo::{LEDGER, Results},
     nodes::Fault,
+    options::{TTL, is_svg},
     outcome::StepResult,
     report::{Report, StepSummary, Summary},
 };
@@ -42,8 +43,7 @@ impl Page {
 
     /// Writes the HTML page, or only the timeline if the file name ends in `.svg`.
     pub(crate) fn write(mut self, report: &Report, timeline: &Timeline) -> Result<()> {
-        let is_svg = self.path.extension().is_some_and(|extension| extension == "svg");
-        let text = if is_svg { timeline.svg() } else { html(report, timeline) };
+        let text = if is_svg(&self.path) { timeline.svg() } else { html(report, timeline) };
         let written = self.truncate().and_then(|()| self.file.write_all(text.as_bytes()));
         written.map_err(|error| format!("--report {}: {error}", self.path.display()).into())
     }
@@ -193,27 +193,21 @@ impl Timeline {
         }
     }
 
-    /// Returns the timeline as an SVG file, with a legend that is specific to the demo.
+    /// Returns an SVG file that shows only the faults and who held the workers' lock.
     fn svg(&self) -> String {
-        let mut others: Vec<String> =
-            holds(&self.history).into_iter().map(|hold| hold.resource).collect();
-        others.retain(|resource| resource != LEDGER);
-        others.dedup();
-        let others = others.into_iter().map(Mark::Lease);
-        self.picture().svg_with_legend(&[
-            LegendEntry::new([Mark::Lease(LEDGER.to_owned())], "client holds the main lock"),
-            LegendEntry::new(others, "client holds a separate lock (one color per lock)"),
-            LegendEntry::new(
-                [Mark::Overlap],
-                "two clients hold the lock at the same time (unsafe)",
-            ),
+        // A step's client that holds another lock would look like a second holder.
+        let mut others = holds(&self.history);
+        others.retain(|hold| hold.resource != LEDGER);
+        let is_shown = |client: &str| others.iter().all(|hold| hold.client != client);
+        let events = self.history.events().iter().filter(|event| is_shown(&event.client));
+        let history: History = events.cloned().collect();
+        let picture = Picture { history: &history, ..self.picture() };
+        picture.svg_without_operations(&[
+            LegendEntry::new([Mark::Lease(LEDGER.to_owned())], "client holds the lock"),
+            LegendEntry::new([Mark::Overlap], "two clients hold the lock at the same time"),
             LegendEntry::new([Mark::Event], "replica has been promoted to primary"),
-            LegendEntry::new([Mark::Healthy], "node is running"),
-            LegendEntry::new([Mark::Fault], "node fault (frozen: not replying; dead: killed)"),
-            LegendEntry::new(
-                [Mark::BriefFault],
-                "narrow bar: node is killed and restarted, losing its data",
-            ),
+            LegendEntry::new([Mark::Fault], "node is unavailable"),
+            LegendEntry::new([Mark::BriefFault], "node restarts and loses its data"),
         ])
     }
 
@@ -224,10 +218,11 @@ impl Timeline {
         Picture {
             title: format!("With quorlock: one lock on {count} independent Redis nodes"),
             about: format!(
-                "The workers compete for the main lock while nodes fail. Some steps add a client \
-                 that holds a lock during the fault.\n\
-                 A client needs {quorum} of the {count} nodes to hold a lock, so the workers wait \
-                 whenever fewer than {quorum} are available."
+                "A client needs {quorum} of the {count} nodes to hold the lock, so the workers wait \
+                 whenever fewer than {quorum} are available.\n\
+                 The demo shortens the quarantine, during which a restarted node grants no locks, \
+                 from 60 to {} seconds.",
+                TTL.as_secs()
             ),
             workers: self.workers.clone(),
             nodes: self.nodes.clone(),

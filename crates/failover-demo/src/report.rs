@@ -48,8 +48,6 @@ pub(crate) struct StepSummary {
     pub(crate) ok: Option<bool>,
     pub(crate) unavailable_ms: u128,
     #[serde(skip)]
-    verdict: &'static str,
-    #[serde(skip)]
     pub(crate) turns: usize,
     #[serde(skip)]
     pub(crate) acquires: Percentiles,
@@ -95,21 +93,7 @@ impl Report {
 
     /// Prints the report as a table.
     pub(crate) fn print(&self) {
-        println!(
-            "\n{:<32} {:<16}{:>8} {:>10}  {:>17}  {:>17}",
-            "step", "", "acquired", "max idle", "acquire p50/p99", "handover p50/p99"
-        );
-        for step in &self.summary.steps {
-            println!(
-                "{:<32} {:<16}{:>8} {:>7} ms  {:>14} ms  {:>14} ms",
-                step.name,
-                step.verdict,
-                step.turns,
-                step.unavailable_ms,
-                step.acquires,
-                step.handovers
-            );
-        }
+        println!("\n{}", self.table().join("\n"));
         let Summary { acquisitions, violations, lost_late, residue_keys, .. } = &self.summary;
         println!(
             "\n{acquisitions} acquisitions, {violations} violations, {lost_late} late loss notifications, \
@@ -143,6 +127,30 @@ impl Report {
             _ => format!("passed, but {skipped} steps were skipped (see the reasons above)"),
         }
     }
+
+    /// Returns the lines of the table of steps, which fits a terminal with 80 columns.
+    fn table(&self) -> Vec<String> {
+        let mut lines = vec![
+            "                                                max idle  acquire ms handover ms"
+                .to_owned(),
+            "step                           result  acquired       ms   p50   p99   p50   p99"
+                .to_owned(),
+        ];
+        for step in &self.summary.steps {
+            let StepSummary { name, turns, unavailable_ms, .. } = step;
+            let result = match step.ok {
+                Some(true) => "ok",
+                Some(false) => "FAILED",
+                None => "SKIPPED",
+            };
+            let acquires = step.acquires.columns();
+            let handovers = step.handovers.columns();
+            lines.push(format!(
+                "{name:<30} {result:<7} {turns:>8} {unavailable_ms:>8} {acquires} {handovers}"
+            ));
+        }
+        lines
+    }
 }
 
 impl StepSummary {
@@ -160,7 +168,6 @@ impl StepSummary {
             seen: played.outcome.text(),
             ok: played.outcome.ok(),
             unavailable_ms: played.unavailable.as_millis(),
-            verdict: played.outcome.verdict(),
             turns: taken.len(),
             acquires: Percentiles::of(played.acquires.iter().copied()),
             handovers: Percentiles::of(handovers(taken)),
@@ -222,6 +229,29 @@ mod tests {
     #[test]
     fn a_run_without_fault_passes() {
         assert!(Report::new(&[step(good())], results(), None).passed());
+    }
+
+    #[test]
+    fn the_table_fits_80_columns_with_every_step_and_long_delays() {
+        let mut played = Vec::new();
+        for name in crate::script::step_names() {
+            for outcome in
+                [good(), Outcome::Unexpected(String::new()), Outcome::Skipped(String::new())]
+            {
+                let acquires = vec![Duration::from_micros(9_999), ms(60_000)];
+                played.push(StepResult {
+                    name,
+                    acquires,
+                    unavailable: ms(86_400_000),
+                    ..step(outcome)
+                });
+            }
+        }
+        let table = Report::new(&played, results(), None).table();
+        assert_eq!(table.len(), played.len() + 2);
+        for line in table {
+            assert_eq!(line.len(), 80, "{line}");
+        }
     }
 
     #[test]

@@ -155,3 +155,8 @@ impl Step {
         }
     }
 }
+
+#[cfg(test)]
+pub(crate) fn step_names() -> impl Iterator<Item = &'static str> {
+    STEPS.iter().map(|step| step.name)
+}

@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, BufRead, Read, Write},
+    ops::RangeInclusive,
     path::PathBuf,
     process::Stdio,
     time::Duration,
@@ -148,10 +149,6 @@ async fn listen(name: String, output: ChildStdout, clock: HostClock, record: Rec
     record.push(Recorder::new(name).died(clock.now()));
 }
 
-/// The wait timeout of each acquisition. The worker retries after a timeout.
-const WAIT_FOR: Duration = Duration::from_secs(1);
-/// How long a worker holds the lock, in milliseconds.
-const HOLD_MS: std::ops::Range<u64> = 2..30;
 /// How long a worker sleeps between acquisitions, in milliseconds.
 const IDLE_MS: std::ops::Range<u64> = 1..10;
 /// The timeout for pending releases at shutdown.
@@ -169,6 +166,29 @@ pub(crate) struct Assignment {
     pub(crate) ledger: PathBuf,
     /// The settings for connecting to the nodes.
     pub(crate) access: NodeAccess,
+    pub(crate) pace: Pace,
+}
+
+/// How quickly the workers take turns.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Pace {
+    /// How long a worker holds the lock, in milliseconds.
+    hold_ms: RangeInclusive<u64>,
+    /// The wait timeout of each acquisition. The worker retries after a timeout.
+    wait_for: Duration,
+}
+
+impl Pace {
+    /// Short holds, so that every fault meets many handovers.
+    pub(crate) const FAST: Self = Self { hold_ms: 2..=29, wait_for: Duration::from_secs(1) };
+
+    /// Returns a pace at which each hold is visible in a picture of the whole run.
+    pub(crate) fn visible(workers: u16) -> Self {
+        /// The time in which every worker has one turn. A step's client may have to wait as long.
+        const CYCLE_MS: u64 = 2_000;
+        let hold_ms = CYCLE_MS / u64::from(workers);
+        Self { hold_ms: hold_ms..=hold_ms, wait_for: Duration::from_millis(2 * CYCLE_MS) }
+    }
 }
 
 /// Runs a worker, which repeatedly acquires the lock, writes to the ledger and releases the lock.
@@ -177,7 +197,7 @@ pub(crate) struct Assignment {
 pub(crate) async fn work() -> Result<()> {
     let mut line = String::new();
     io::stdin().lock().read_line(&mut line)?;
-    let Assignment { name, resource, ledger, access } = serde_json::from_str(&line)?;
+    let Assignment { name, resource, ledger, access, pace } = serde_json::from_str(&line)?;
     let mut ended = end_of_input();
     let (redlock, clock) = (access.handle(&name)?, HostClock::new()?);
     let mut client = Client::new(&name, redlock.clone(), clock, StdoutLog);
@@ -186,10 +206,11 @@ pub(crate) async fn work() -> Result<()> {
         let taken = tokio::select! {
             biased;
             _ = ended.changed() => break,
-            taken = client.lock(&resource, WAIT_FOR) => taken,
+            taken = client.lock(&resource, pace.wait_for) => taken,
         };
         if let Ok(mut held) = taken {
-            critical_section(&mut held, &mut ledger, &clock).await?;
+            let length = Duration::from_millis(rand::rng().random_range(pace.hold_ms.clone()));
+            critical_section(&mut held, &mut ledger, &clock, length).await?;
             // A failed release needs no handling. Its start is in the history, and the keys expire.
             held.release().await.ok();
         }
@@ -205,22 +226,22 @@ pub(crate) async fn work() -> Result<()> {
     Ok(())
 }
 
-/// Runs the critical section, which lasts a few milliseconds or until the lock is lost.
+/// Runs the critical section, which lasts for `length` or until the lock is lost.
 async fn critical_section(
     held: &mut Held<'_, StdoutLog>,
     ledger: &mut LedgerWriter,
     clock: &HostClock,
+    length: Duration,
 ) -> Result<()> {
     if !held.is_valid() {
         return Ok(());
     }
     let attempt = held.attempt();
     ledger.enter(attempt, clock.now())?;
-    let inside = Duration::from_millis(rand::rng().random_range(HOLD_MS));
     tokio::select! {
         biased;
         _ = held.lost() => {}
-        () = sleep(inside) => {}
+        () = sleep(length) => {}
     }
     Ok(ledger.exit(attempt, clock.now())?)
 }

@@ -90,8 +90,18 @@ async fn a_replica_failover_causes_two_holders_but_quorlock_does_not() {
     assert!(
         picture.starts_with("<svg ") && picture.contains("two holders: client A and client B for ")
     );
-    for label in ["Legend", "Clients", "Redis nodes", "step 4 client", "promoted to primary"] {
+    for label in [
+        "Legend",
+        "Clients",
+        "Redis nodes",
+        "step 8 client",
+        "promoted to primary",
+        "from 60 to 2 seconds.",
+    ] {
         assert!(picture.contains(&format!("{label}</text>")), "{label}");
+    }
+    for omitted in ["step 4 client", "acquiring"] {
+        assert!(!picture.contains(omitted), "{omitted}");
     }
 }
 

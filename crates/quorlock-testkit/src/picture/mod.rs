@@ -138,6 +138,14 @@ impl Picture<'_> {
         standalone::draw(self, &scene, &self.range(&scene).1, legend)
     }
 
+    /// Like [`svg_with_legend`](Self::svg_with_legend), but shows only when each client held a
+    /// lock, and not its requests.
+    #[must_use]
+    pub fn svg_without_operations(&self, legend: &[LegendEntry]) -> String {
+        let scene = Scene::of(self).without_operations();
+        standalone::draw(self, &scene, &self.range(&scene).1, legend)
+    }
+
     fn range(&self, scene: &Scene<'_>) -> (String, RangeInclusive<Duration>) {
         let whole = || ("The whole run".to_owned(), Duration::ZERO..=scene.end);
         self.part.clone().unwrap_or_else(whole)

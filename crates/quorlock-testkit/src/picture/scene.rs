@@ -80,6 +80,10 @@ impl<'a> Scene<'a> {
         }
     }
 
+    pub(super) fn without_operations(self) -> Self {
+        Self { operations: Vec::new(), ..self }
+    }
+
     /// Draws a close-up of each violation that an earlier close-up does not already show.
     pub(super) fn draw_close_ups(&self, body: &mut String) {
         let mut shown: Vec<RangeInclusive<Duration>> = Vec::new();
