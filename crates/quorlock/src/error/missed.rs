@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use crate::error::Error;
 use crate::holders::Holder;
 
-/// The last thing that kept a scheduled run from succeeding, as far as one replica could tell.
+/// The last thing that kept a scheduled run from succeeding, as far as one instance could tell.
 ///
 /// See [`Error::Missed`].
 #[derive(Clone, Debug)]
@@ -17,18 +17,18 @@ pub enum MissCause {
     /// This client held the lock when the next run became due. Its work was slow or stuck, or it
     /// failed later.
     Held(Box<Holder>),
-    /// This error kept the replica from starting the work, for example because too few nodes were
+    /// This error kept the instance from starting the work, for example because too few nodes were
     /// available.
     Error(Box<Error>),
-    /// The replica's own attempt failed, or several replicas in a row died during theirs.
+    /// The instance's own attempt failed, or several instances in a row died during theirs.
     Failed,
-    /// The replica was not waiting for the run, because it was still working on an earlier one, was
+    /// The instance was not waiting for the run, because it was still working on an earlier one, was
     /// paused, or had its clock set forward.
     NotWaiting,
-    /// The run was due before this replica started, and is too old for it to
+    /// The run was due before this instance started, and is too old for it to
     /// [catch up on](crate::ScheduledJob::catch_up), or is not part of its schedule.
     Abandoned,
-    /// The replicas have used up the run's [`max_attempts`](crate::ScheduledJob::max_attempts).
+    /// The instances have used up the run's [`max_attempts`](crate::ScheduledJob::max_attempts).
     MaxAttempts,
 }
 
@@ -39,11 +39,11 @@ impl fmt::Display for MissCause {
             Self::Error(error) => write!(f, "{error}"),
             Self::Failed => f.write_str("the work failed"),
             Self::Abandoned => {
-                f.write_str("the job was left unfinished before this replica started; `catch_up` sets how late the most recent run may still start")
+                f.write_str("the job was left unfinished before this instance started; `catch_up` sets how late the most recent run may still start")
             }
             Self::MaxAttempts => f.write_str("the work did not succeed within `max_attempts`"),
             Self::NotWaiting => {
-                f.write_str("this replica was still working on an earlier run, or was paused")
+                f.write_str("this instance was still working on an earlier run, or was paused")
             }
         }
     }

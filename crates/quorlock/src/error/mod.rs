@@ -238,13 +238,13 @@ pub enum Error {
         reason: String,
     },
 
-    /// Runs of a [scheduled job](crate::LockRequest::schedule) have not succeeded on any replica, and
-    /// this replica will not attempt them again, usually because a later run is due.
+    /// Runs of a [scheduled job](crate::LockRequest::schedule) have not succeeded on any instance, and
+    /// this instance will not attempt them again, usually because a later run is due.
     ///
-    /// Each replica that stood by for a run reports it once. While another client holds the lock and
+    /// Each instance that stood by for a run reports it once. While another client holds the lock and
     /// may still complete the run, the report is delayed by up to an hour, or by
     /// [`max_hold`](crate::LockRequest::max_hold) if that is shorter. During an outage, it is delayed
-    /// until the nodes can be read again. A new replica reports the runs that earlier replicas have
+    /// until the nodes can be read again. A new instance reports the runs that earlier instances have
     /// neither completed nor reported.
     #[cfg(feature = "schedule")]
     #[error("{resources} missed {}: {cause}", missed::describe_runs(*count, first, last))]

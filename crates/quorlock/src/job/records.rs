@@ -77,7 +77,7 @@ impl Redlock {
     /// Deletes the history of the job `name`, so that `quorlock jobs` no longer lists it or reports it
     /// as overdue. Returns whether the job had a history, which it never has with in-memory locks.
     ///
-    /// This is what `quorlock history --forget` does. Stop the job on every replica first, because
+    /// This is what `quorlock history --forget` does. Stop the job on every instance first, because
     /// its next attempt would add it again. Completion records are kept, so no run is repeated.
     /// If the job is added again, it does not report the runs in between as missed.
     ///

@@ -1,4 +1,4 @@
-//! The record in which the replicas of a job share the state of its latest attempted run.
+//! The record in which the instances of a job share the state of its latest attempted run.
 //!
 //! The holder of the lock writes it at the start and at the end of each attempt, and after it has
 //! reported a miss. It has the form and the lifetime of a completion record, with these notes:
@@ -74,13 +74,13 @@ impl LatestRun {
         schedule.has_consecutive_runs(self.run.at.as_second(), self.run.next.as_second())
     }
 
-    /// Returns the due times that a new replica with this `schedule` need not report again.
+    /// Returns the due times that a new instance with this `schedule` need not report again.
     pub(super) fn reported_runs(&self, schedule: &Schedule) -> Option<RangeInclusive<Timestamp>> {
         let last = self.reported?;
         Some(self.run.at..=if self.is_of(schedule) { last } else { self.run.at })
     }
 
-    /// Notes that a replica with this `schedule` has reported the runs that were due at these times.
+    /// Notes that an instance with this `schedule` has reported the runs that were due at these times.
     /// Returns `None` if that does not change the record.
     pub(super) fn with_report(
         self,

@@ -9,15 +9,15 @@
 //! | `runs` | Finds the runs of a schedule, and their IDs. |
 //! | `record` | Decides what the completion records say about a run. |
 //! | `clock_check` | Compares the host's clock with the nodes' clocks. |
-//! | `latest_run` | Stores what the replicas of a service share about the latest attempted run. |
-//! | `standby` | Decides what one replica of a service does next. |
-//! | `replica` | Carries out those decisions. |
+//! | `latest_run` | Stores what the instances of a service share about the latest attempted run. |
+//! | `standby` | Decides what one instance of a service does next. |
+//! | `instance` | Carries out those decisions. |
 //! | `scheduled_job` | Provides the public API. |
 
 pub(crate) mod clock_check;
+mod instance;
 mod latest_run;
 pub(crate) mod record;
-mod replica;
 pub(crate) mod runs;
 pub(crate) mod scheduled_job;
 mod standby;

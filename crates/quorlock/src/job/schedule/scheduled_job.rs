@@ -1,4 +1,4 @@
-//! The public API for a job that the replicas of a service run on a schedule.
+//! The public API for a job that the instances of a service run on a schedule.
 
 use std::any::Any;
 use std::fmt;
@@ -12,8 +12,8 @@ use futures::{FutureExt, TryFutureExt};
 use crate::error::{Error, LostReason, NodeError};
 use crate::handle::request::LockRequest;
 use crate::job::attempt::{JobOutcome, Running};
+use crate::job::schedule::instance::{Instance, Started};
 use crate::job::schedule::latest_run::LatestRun;
-use crate::job::schedule::replica::{Replica, Started};
 use crate::job::schedule::standby::to_system_time;
 use crate::lock::guard::Guard;
 use crate::lock::guard::kinds::Fenced;
@@ -22,10 +22,10 @@ use crate::quorum::fencing::FencingToken;
 use crate::runtime::clock::saturating_add;
 
 impl LockRequest {
-    /// Turns the request into a job that runs on a schedule, on one of a service's replicas.
+    /// Turns the request into a job that runs on a schedule, on one of a service's instances.
     ///
-    /// Every replica calls [`ScheduledJob::run_until`]. When a run is due, one replica attempts it, and
-    /// the others stand by. They take over if the work fails or its replica dies, and skip the run
+    /// Every instance calls [`ScheduledJob::run_until`]. When a run is due, one instance attempts it, and
+    /// the others stand by. They take over if the work fails or its instance dies, and skip the run
     /// once it has succeeded. The work must therefore be safe to retry.
     ///
     /// `schedule` can be:
@@ -70,7 +70,7 @@ impl LockRequest {
     /// ```
     #[doc(alias = "cron")]
     pub fn schedule(self, schedule: &str) -> Result<ScheduledJob, Error> {
-        Ok(ScheduledJob { replica: Replica::new(self.options, schedule)? })
+        Ok(ScheduledJob { instance: Instance::new(self.options, schedule)? })
     }
 }
 
@@ -86,36 +86,36 @@ impl Fenced<LockRequest> {
     }
 }
 
-/// One replica's part in a job that runs on a schedule.
+/// One instance's part in a job that runs on a schedule.
 ///
 /// It is returned by [`LockRequest::schedule`], which has an example.
 #[must_use = "a scheduled job does nothing until `run_until` or `next` is awaited"]
 pub struct ScheduledJob {
-    replica: Replica,
+    instance: Instance,
 }
 
 impl ScheduledJob {
-    /// Sets how long after a run's due time a replica that has just started still joins that run.
+    /// Sets how long after a run's due time an instance that has just started still joins that run.
     ///
     /// The default is one hour, so the first deployment of a monthly job does not repeat last month's
-    /// run. For a run that another replica has already attempted, the default is 24 hours. A run
+    /// run. For a run that another instance has already attempted, the default is 24 hours. A run
     /// beyond the limit is reported as [`Error::Missed`], unless the job or its schedule is new.
     ///
-    /// A replica starts when it first waits for a run, and only ever joins the most recent one.
+    /// An instance starts when it first waits for a run, and only ever joins the most recent one.
     pub fn catch_up(mut self, limit: Duration) -> Self {
-        self.replica.standby.catch_up = Some(limit);
+        self.instance.standby.catch_up = Some(limit);
         self
     }
 
-    /// Limits the attempts at each run, counting all replicas. There is no limit by default.
+    /// Limits the attempts at each run, counting all instances. There is no limit by default.
     ///
-    /// After the last attempt, each waiting replica reports the run as [`Error::Missed`]. A limit of
+    /// After the last attempt, each waiting instance reports the run as [`Error::Missed`]. A limit of
     /// zero therefore reports every run without starting it.
     ///
     /// The nodes store the count, so a run can exceed the limit during an outage or after they have
     /// lost their data. Attempts by `quorlock run` are not counted.
     pub fn max_attempts(mut self, limit: u32) -> Self {
-        self.replica.standby.max_attempts = Some(limit);
+        self.instance.standby.max_attempts = Some(limit);
         self
     }
 
@@ -123,11 +123,11 @@ impl ScheduledJob {
     ///
     /// Returns `None` if the clock is so far from the present that no run can be found.
     pub fn next_run_at(&self) -> Option<SystemTime> {
-        let run = self.replica.schedule.latest(self.replica.now().wall).ok()?;
+        let run = self.instance.schedule.latest(self.instance.now().wall).ok()?;
         Some(to_system_time(run.next))
     }
 
-    /// Calls `work` for each run that this replica attempts, until `stop` completes.
+    /// Calls `work` for each run that this instance attempts, until `stop` completes.
     ///
     /// `stop` cancels only the waiting, so work that has started is finished first. `work` is cloned
     /// for each attempt, and receives a [`JobRun`] with the run ID and a fencing token. It is canceled
@@ -155,11 +155,11 @@ impl ScheduledJob {
     ) where
         F: Future<Output = Result<(), E>>,
     {
-        self.replica.options = self.replica.options.fenced();
-        self.replica.reports_other_schedules = true;
+        self.instance.options = self.instance.options.fenced();
+        self.instance.reports_other_schedules = true;
         let mut stop = pin!(stop);
-        self.replica.was_closed = false;
-        while !self.replica.was_closed {
+        self.instance.was_closed = false;
+        while !self.instance.was_closed {
             let next = tokio::select! {
                 biased;
                 _ = &mut stop => return,
@@ -176,18 +176,18 @@ impl ScheduledJob {
         }
     }
 
-    /// Waits until this replica should attempt a run, and returns with the lock held. This is the
+    /// Waits until this instance should attempt a run, and returns with the lock held. This is the
     /// low-level alternative to [`run_until`](Self::run_until).
     ///
-    /// A run never starts early, and a run that has succeeded on any replica is skipped. The replica
+    /// A run never starts early, and a run that has succeeded on any instance is skipped. The instance
     /// stands by for a run until the next one is due. After slow work or an outage, only the most
-    /// recent run starts. If this replica's attempt fails, it is offered the run again after 10
-    /// seconds, and that delay doubles with each failure. Other replicas take over immediately.
-    /// If two replicas in a row die or lose the lock, the others wait for 10 seconds, and that delay
+    /// recent run starts. If this instance's attempt fails, it is offered the run again after 10
+    /// seconds, and that delay doubles with each failure. Other instances take over immediately.
+    /// If two instances in a row die or lose the lock, the others wait for 10 seconds, and that delay
     /// doubles up to ten minutes.
     ///
     /// A handle starts at most 64 of its jobs at a time, which does not limit how many are running. It
-    /// queues for the locks of up to 256 jobs that other replicas are running, and checks any further
+    /// queues for the locks of up to 256 jobs that other instances are running, and checks any further
     /// ones at least every 30 seconds.
     ///
     /// # Errors
@@ -195,7 +195,7 @@ impl ScheduledJob {
     /// No work has started if this method fails. Stop after [`Error::Closed`]. After any other
     /// error, log it and call `next` again.
     ///
-    /// - [`Error::Missed`] reports, once, that runs which this replica stood by for have not
+    /// - [`Error::Missed`] reports, once, that runs which this instance stood by for have not
     ///   succeeded anywhere.
     /// - [`Error::OtherProgram`] or [`Error::OtherTime`] if another job with the same name has
     ///   completed the run ID, or if catching up after a change of the schedule would go back to or
@@ -211,9 +211,9 @@ impl ScheduledJob {
     /// This method is cancel safe. Dropping the future leaves no keys on the nodes, and loses neither
     /// a run nor a report.
     pub async fn next(&mut self) -> Result<JobAttempt<'_>, Error> {
-        let Started { latest, running, guard } = self.replica.next().await?;
+        let Started { latest, running, guard } = self.instance.next().await?;
         let report = Report {
-            replica: &mut self.replica,
+            instance: &mut self.instance,
             latest,
             held: guard.weak_held(),
             is_counted: false,
@@ -226,8 +226,8 @@ impl ScheduledJob {
 impl fmt::Debug for ScheduledJob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ScheduledJob")
-            .field("resources", &self.replica.resources)
-            .field("schedule", &self.replica.schedule.expression.text)
+            .field("resources", &self.instance.resources)
+            .field("schedule", &self.instance.schedule.expression.text)
             .finish_non_exhaustive()
     }
 }
@@ -251,7 +251,7 @@ impl JobAttempt<'_> {
         to_system_time(self.report.latest.run.at)
     }
 
-    /// Returns the run ID, which is the same on every replica.
+    /// Returns the run ID, which is the same on every instance.
     ///
     /// It is the date in the schedule's time zone, such as `2027-02-02`, if the schedule has at most
     /// one run a day. Otherwise, it is the due time in UTC, such as `2027-02-02T14:05:00Z`.
@@ -357,7 +357,7 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
 impl fmt::Debug for JobAttempt<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JobAttempt")
-            .field("resources", &self.report.replica.resources)
+            .field("resources", &self.report.instance.resources)
             .field("run_id", &self.run_id())
             .finish_non_exhaustive()
     }
@@ -405,9 +405,9 @@ fn own_lock(held: &Weak<HeldLock>) -> Option<Arc<HeldLock>> {
     held.upgrade().filter(|held| !held.nodes.connection_task.process().is_forked_child())
 }
 
-/// Tells this replica and the others how an attempt has ended, at the latest when it is dropped.
+/// Tells this instance and the others how an attempt has ended, at the latest when it is dropped.
 struct Report<'a> {
-    replica: &'a mut Replica,
+    instance: &'a mut Instance,
     latest: LatestRun,
     held: Weak<HeldLock>,
     /// Whether the nodes count this attempt as a death.
@@ -435,11 +435,11 @@ impl Report<'_> {
 
     fn write(&self) -> impl Future<Output = Result<(), Vec<NodeError>>> {
         let valid_for = own_lock(&self.held).map(|held| held.life.valid_for());
-        let now = self.replica.now().wall;
-        self.replica.store.write(&self.latest, valid_for.unwrap_or_default(), now)
+        let now = self.instance.now().wall;
+        self.instance.store.write(&self.latest, valid_for.unwrap_or_default(), now)
     }
 
-    /// Returns `false` if another replica may have written the record since this one got the lock.
+    /// Returns `false` if another instance may have written the record since this one got the lock.
     fn may_write(&self) -> bool {
         let Some(held) = own_lock(&self.held) else { return false };
         // Reaching `max_hold` is an ordinary failure, provided that it is noticed promptly.
@@ -452,15 +452,15 @@ impl Report<'_> {
 
 impl Drop for Report<'_> {
     fn drop(&mut self) {
-        // An uncaught panic usually ends the replica, so it remains a death.
+        // An uncaught panic usually ends the instance, so it remains a death.
         if !std::thread::panicking() {
             self.end();
         }
         if self.has_succeeded {
-            self.replica.standby.settle(&self.latest.run);
+            self.instance.standby.settle(&self.latest.run);
         } else {
-            let now = self.replica.now();
-            self.replica.standby.note_failure(&self.latest, now);
+            let now = self.instance.now();
+            self.instance.standby.note_failure(&self.latest, now);
         }
     }
 }

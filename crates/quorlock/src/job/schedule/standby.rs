@@ -1,6 +1,6 @@
-//! Decides which runs one replica of a service is responsible for, and when it acts next.
+//! Decides which runs one instance of a service is responsible for, and when it acts next.
 //!
-//! A run is *settled* once this replica knows that it has succeeded, or has reported it. Runs are
+//! A run is *settled* once this instance knows that it has succeeded, or has reported it. Runs are
 //! settled in order, and only after the nodes have confirmed the host's clock. A wrong clock therefore
 //! changes nothing here that would outlast its correction.
 //!
@@ -17,11 +17,11 @@ use crate::job::schedule::latest_run::LatestRun;
 use crate::job::schedule::runs::{Run, Schedule};
 use crate::runtime::clock::saturating_add;
 
-/// How long after its due time a run is still joined by a replica that has just started.
+/// How long after its due time a run is still joined by an instance that has just started.
 const DEFAULT_CATCH_UP: Duration = Duration::from_secs(60 * 60);
-/// The same for a run that another replica has attempted.
+/// The same for a run that another instance has attempted.
 const DEFAULT_RESUME: Duration = Duration::from_secs(24 * 60 * 60);
-/// The longest delay after attempts whose replicas have died.
+/// The longest delay after attempts whose instances have died.
 const MAX_DEATH_DELAY: Duration = Duration::from_secs(10 * 60);
 /// The delay after a run's first failed attempt, or its second death. It doubles with each further one.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -40,12 +40,12 @@ pub(super) struct Now {
     pub(super) monotonic: Instant,
 }
 
-/// What one replica knows about the runs of a job.
+/// What one instance knows about the runs of a job.
 #[derive(Debug)]
 pub(super) struct Standby {
     pub(super) catch_up: Option<Duration>,
     pub(super) max_attempts: Option<u32>,
-    /// Whether the replica knows what earlier replicas have left unfinished.
+    /// Whether the instance knows what earlier instances have left unfinished.
     pub(super) has_read_latest_run: bool,
     /// The run that they have left unfinished, until it is settled. It may be of another schedule.
     inherited: Option<Run>,
@@ -53,17 +53,17 @@ pub(super) struct Standby {
     backlog: Option<RangeInclusive<Timestamp>>,
     /// The due times of the runs that they have reported.
     reported: Option<RangeInclusive<Timestamp>>,
-    /// The due times in this replica's latest report, until it is noted in the shared record.
+    /// The due times in this instance's latest report, until it is noted in the shared record.
     pub(super) unshared_report: Option<RangeInclusive<Timestamp>>,
     /// The number of inconclusive checks of that record, and the time of the next one.
     rechecks: Option<(u32, Instant)>,
     /// How long after the end of its interval a run may still be completed by the lock's holder.
     report_delay: Duration,
-    /// When the replica began to wait. The wall clock may have been wrong at that time.
+    /// When the instance began to wait. The wall clock may have been wrong at that time.
     started: Option<Instant>,
     /// The due time of the latest settled run.
     settled: Option<Timestamp>,
-    /// The unsuccessful attempts at the latest run that this replica has acquired the lock for.
+    /// The unsuccessful attempts at the latest run that this instance has acquired the lock for.
     failures: Option<Failures>,
     /// The number of consecutive errors, and the end of the delay after the last one.
     errors: Option<(u32, Instant)>,
@@ -74,9 +74,9 @@ pub(super) struct Standby {
 #[derive(Debug)]
 struct Failures {
     due: Timestamp,
-    /// The number of attempts by this replica.
+    /// The number of attempts by this instance.
     count: u32,
-    /// The number of attempts by all replicas when the delay began.
+    /// The number of attempts by all instances when the delay began.
     attempts: u32,
     retry_at: Instant,
 }
@@ -128,12 +128,12 @@ impl Standby {
         after_failure.unwrap_or_default().min(until_next).max(after_error)
     }
 
-    /// Returns how long ago this replica started.
+    /// Returns how long ago this instance started.
     fn age(&self, now: Now) -> Duration {
         now.monotonic.saturating_duration_since(self.started.unwrap_or(now.monotonic))
     }
 
-    /// Returns whether `time` had passed when this replica started.
+    /// Returns whether `time` had passed when this instance started.
     pub(super) fn is_before_start(&self, time: Timestamp, now: Now) -> bool {
         time <= now.wall && between(time, now.wall) >= self.age(now)
     }
@@ -142,7 +142,7 @@ impl Standby {
         self.settled.is_some_and(|settled| run.at <= settled)
     }
 
-    /// Returns whether this replica is responsible for `run`, and has not settled it.
+    /// Returns whether this instance is responsible for `run`, and has not settled it.
     pub(super) fn is_open(&self, run: &Run, now: Now) -> bool {
         let is_inherited = self.inherited.as_ref().is_some_and(|it| it.at == run.at);
         let default = if is_inherited { DEFAULT_RESUME } else { DEFAULT_CATCH_UP };
@@ -150,7 +150,7 @@ impl Standby {
         between(run.at, now.wall) <= reach && !self.is_settled(run)
     }
 
-    /// Returns whether `run` is open, and was the latest run at some time since this replica started.
+    /// Returns whether `run` is open, and was the latest run at some time since this instance started.
     pub(super) fn has_stood_by(&self, run: &Run, now: Now) -> bool {
         self.is_open(run, now) && !self.is_before_start(run.next, now)
     }
@@ -159,7 +159,7 @@ impl Standby {
         self.backlog.as_ref().is_some_and(|due| due.contains(&run.at)) && !self.is_settled(run)
     }
 
-    /// Returns whether `run` had been reported when this replica first read the shared record.
+    /// Returns whether `run` had been reported when this instance first read the shared record.
     pub(super) fn was_reported(&self, run: &Run) -> bool {
         self.reported.as_ref().is_some_and(|due| due.contains(&run.at))
     }
@@ -180,12 +180,12 @@ impl Standby {
         }
     }
 
-    /// Returns whether a run of earlier replicas must be reported although `latest` is not being attempted.
+    /// Returns whether a run of earlier instances must be reported although `latest` is not being attempted.
     pub(super) fn has_run_to_report(&self, latest: &Run, now: Now) -> bool {
         (self.inherited.is_some() || self.is_in_backlog(latest)) && !self.is_open(latest, now)
     }
 
-    /// Records that this replica is reporting the runs from `first` to `last`.
+    /// Records that this instance is reporting the runs from `first` to `last`.
     pub(super) fn note_report(&mut self, first: &Run, last: &Run) {
         self.unshared_report = Some(first.at..=last.at);
         self.rechecks = None;
@@ -215,7 +215,7 @@ impl Standby {
         self.rechecks = Some((earlier.saturating_add(1), saturating_add(now.monotonic, delay)));
     }
 
-    /// Returns the runs that this replica will not attempt, and must report unless they have
+    /// Returns the runs that this instance will not attempt, and must report unless they have
     /// succeeded. The oldest is first.
     pub(super) fn earlier_runs(&self, schedule: &Schedule, latest: &Run, now: Now) -> Vec<Run> {
         let mut runs = Vec::new();
@@ -268,14 +268,14 @@ impl Standby {
         self.failures.as_ref().filter(|it| it.due == run.at)
     }
 
-    /// Returns whether the run has had all its attempts. This replica's own count applies if the nodes
+    /// Returns whether the run has had all its attempts. This instance's own count applies if the nodes
     /// have lost theirs.
     pub(super) fn is_exhausted(&self, latest: &LatestRun) -> bool {
         let own = self.failures_of(&latest.run).map_or(0, |it| it.count);
         self.max_attempts.is_some_and(|max| latest.attempts.max(own) >= max)
     }
 
-    /// Starts a delay and returns `true` if the run keeps killing its replicas, unless this replica has
+    /// Starts a delay and returns `true` if the run keeps killing its instances, unless this instance has
     /// already waited since the last death.
     pub(super) fn backs_off(&mut self, latest: &LatestRun, now: Now) -> bool {
         let Some(doublings) = latest.deaths.checked_sub(2) else { return false };
@@ -300,14 +300,14 @@ impl Standby {
         self.note_cause(&latest.run, MissCause::Failed);
     }
 
-    /// Records that this replica has begun an attempt.
+    /// Records that this instance has begun an attempt.
     pub(super) fn note_attempt(&mut self) {
         self.reported = None;
         self.unshared_report = None;
         self.errors = None;
     }
 
-    /// Records that this replica's attempt did not succeed.
+    /// Records that this instance's attempt did not succeed.
     pub(super) fn note_failure(&mut self, latest: &LatestRun, now: Now) {
         let earlier = self.failures_of(&latest.run).map_or(0, |it| it.count);
         // After the last attempt, only the report remains.
@@ -319,7 +319,7 @@ impl Standby {
         self.delay_retry(latest, earlier.saturating_add(1), delay, now);
     }
 
-    /// Records an error that has kept this replica from attempting `run`.
+    /// Records an error that has kept this instance from attempting `run`.
     pub(super) fn note_error(&mut self, run: Option<&Run>, error: &Error, now: Now) {
         let earlier = self.errors.map_or(0, |(count, _)| count);
         let mut delay = match error {

@@ -1,4 +1,4 @@
-//! Waits until one replica should attempt a run, and claims that run.
+//! Waits until one instance should attempt a run, and claims that run.
 //!
 //! `standby.rs` makes the decisions, and this file does the I/O. Every request is covered by a permit of
 //! the handle's throttle. No permit is requested while the lock is held, or kept during work or a delay.
@@ -42,7 +42,7 @@ const RUNS_PER_LOOKUP: usize = 16;
 const SHARING_ADVICE: &str = "If you have changed the schedule, no action is needed. If these are two jobs, give each its own lock name";
 
 /// The state behind a [`ScheduledJob`](crate::ScheduledJob).
-pub(super) struct Replica {
+pub(super) struct Instance {
     redlock: Redlock,
     pub(super) options: RequestOptions,
     pub(super) resources: Resources,
@@ -68,7 +68,7 @@ pub(super) struct Started {
 /// A permit of the handle's throttle, if one is held.
 type Permit<'a> = Option<SemaphorePermit<'a>>;
 
-impl Replica {
+impl Instance {
     pub(super) fn new(mut options: RequestOptions, schedule: &str) -> Result<Self, Error> {
         let invalid = |reason| InvalidInput::Schedule { reason };
         let expression = Expression::parse(schedule).map_err(invalid)?;
@@ -138,7 +138,7 @@ impl Replica {
             if recheck.is_some() {
                 let _starting = start_permit(&client).await?;
                 let checked = Box::pin(self.check_shared_record(&run)).await;
-                // A report is shared without delay, because the next replica may be about to start.
+                // A report is shared without delay, because the next instance may be about to start.
                 if !matches!(checked, Err(Error::Missed { .. })) {
                     self.standby.note_check(self.now());
                 }
@@ -152,7 +152,7 @@ impl Replica {
         }
     }
 
-    /// Finds out which runs earlier replicas have left, and reports those that are out of reach.
+    /// Finds out which runs earlier instances have left, and reports those that are out of reach.
     ///
     /// A report is shared only by a later call, when the application has received it.
     async fn check_shared_record(&mut self, run: &Run) -> Result<(), Error> {
@@ -177,7 +177,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Notes a report in the shared record, so that later replicas do not repeat it. Returns `None`
+    /// Notes a report in the shared record, so that later instances do not repeat it. Returns `None`
     /// if the record or the lock is unavailable.
     async fn share_report(&self, due: &RangeInclusive<Timestamp>) -> Option<()> {
         let updated = |stored: Option<LatestRun>| stored?.with_report(due, &self.schedule);
@@ -187,7 +187,7 @@ impl Replica {
         let guard = TryLockRequest::new(self.options.clone()).await.ok()??;
         if let Some(latest) = updated(self.store.read(self.now().wall).await.ok()?) {
             guard.check_valid().ok()?;
-            // If the write fails, the next replica repeats the report.
+            // If the write fails, the next instance repeats the report.
             let _ = self.store.write(&latest, guard.valid_for(), self.now().wall).await;
         }
         Some(())
@@ -198,7 +198,7 @@ impl Replica {
         let request = RunRequest::new(self.options.clone(), run.id.clone(), JobKind::Lock)?;
         let redlock = self.redlock.clone();
         let mut steps = ScheduledSteps {
-            replica: self,
+            instance: self,
             client,
             run,
             request: &request,
@@ -216,7 +216,7 @@ impl Replica {
             }
         };
         let stored = steps.stored.take();
-        let is_ready = Box::pin(steps.replica.check_before_attempt(run, stored, &guard)).await?;
+        let is_ready = Box::pin(steps.instance.check_before_attempt(run, stored, &guard)).await?;
         let Some(latest) = is_ready else { return Ok(None) };
 
         let plan = self.schedule.plan(run, &self.zone_name).ok();
@@ -429,9 +429,9 @@ async fn start_permit(client: &Client) -> Result<Permit<'_>, Error> {
     Ok(client.unless_closed(client.throttle.starting.acquire()).await?.ok())
 }
 
-/// The steps with which a replica claims one run.
+/// The steps with which an instance claims one run.
 struct ScheduledSteps<'a, 'c> {
-    replica: &'a mut Replica,
+    instance: &'a mut Instance,
     client: &'c Client,
     run: &'a Run,
     request: &'a RunRequest,
@@ -444,12 +444,12 @@ struct ScheduledSteps<'a, 'c> {
 impl ScheduledSteps<'_, '_> {
     /// Waits until the handle can queue for another lock, or until it is time to try this one again.
     async fn wait_for_room(&mut self) -> Result<(), Error> {
-        let left = between(self.replica.now().wall, self.replica.end_of_wait(self.run));
+        let left = between(self.instance.now().wall, self.instance.end_of_wait(self.run));
         let client = self.client;
         self.waiting = tokio::select! {
             biased;
             permit = client.unless_closed(client.throttle.waiting.acquire()) => permit?.ok(),
-            () = sleep(self.replica.clock(), left.min(OVERFLOW_INTERVAL)) => None,
+            () = sleep(self.instance.clock(), left.min(OVERFLOW_INTERVAL)) => None,
         };
         Ok(())
     }
@@ -459,15 +459,15 @@ impl Steps for ScheduledSteps<'_, '_> {
     type Skip = ();
 
     async fn look_up(&mut self, stage: Stage) -> Result<Option<()>, Error> {
-        let replica = &mut *self.replica;
+        let instance = &mut *self.instance;
         let stored = async {
             match stage {
                 Stage::BeforeLock => Ok(None),
-                Stage::UnderLock => replica.store.read(replica.now().wall).await,
+                Stage::UnderLock => instance.store.read(instance.now().wall).await,
             }
         };
-        let (completion, stored) = join(replica.completion(self.run), stored).await;
-        if replica.is_complete(self.run, self.request, completion?).await? {
+        let (completion, stored) = join(instance.completion(self.run), stored).await;
+        if instance.is_complete(self.run, self.request, completion?).await? {
             return Ok(Some(()));
         }
         // An attempt would overwrite the record that could not be read, and reset its counts.
@@ -478,7 +478,7 @@ impl Steps for ScheduledSteps<'_, '_> {
 
     /// Fails with [`Error::Held`] if the handle cannot queue for another lock.
     async fn acquire(&mut self) -> Result<Claim<()>, Error> {
-        let (client, params) = self.replica.options.clone().check()?;
+        let (client, params) = self.instance.options.clone().check()?;
         let may_wait = || {
             self.starting = None;
             if self.waiting.is_none() {
@@ -488,10 +488,10 @@ impl Steps for ScheduledSteps<'_, '_> {
         };
         tokio::select! {
             biased;
-            () = self.replica.sleep_until(self.replica.end_of_wait(self.run)) => {}
+            () = self.instance.sleep_until(self.instance.end_of_wait(self.run)) => {}
             guard = lock_or_give_up(&client, &params, may_wait) => return guard.map(Claim::Granted),
         }
-        self.replica.report_overdue_runs(self.run).await?;
+        self.instance.report_overdue_runs(self.run).await?;
         Ok(Claim::Skipped(()))
     }
 }
