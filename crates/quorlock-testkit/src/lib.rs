@@ -166,6 +166,8 @@ mod backend;
 mod bootstrap;
 pub mod checker;
 mod cluster;
+#[doc(hidden)]
+pub mod command_proxy;
 mod container;
 pub mod embedded;
 mod error;

@@ -1,16 +1,13 @@
 //! Tests scheduled jobs on nodes: damaged records, retired jobs, and many jobs that are due together.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures::future::BoxFuture;
-use quorlock::seam::{Abort, Connector, Server, Wire};
 use quorlock::{Builder, Error, MissCause, Redlock, ScheduledJob};
+use quorlock_testkit::command_proxy::{Action, intercept};
 use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, PipeNet};
 use quorlock_testkit::{Backend, skip};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -101,48 +98,12 @@ async fn a_job_runs_if_its_user_may_not_read_the_record_of_the_latest_run() {
     redlock.close(5 * SECOND).await.expect("the rejected record is not pending");
 }
 
-/// A network that delays each command on [`KEY`] by slightly more than a second.
-#[derive(Debug)]
-struct SlowRecord(PipeNet);
-
-impl Connector for SlowRecord {
-    fn connect(
-        &self,
-        server: Server,
-        abort: Abort,
-    ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
-        let connecting = Connector::connect(&self.0, server, abort);
-        Box::pin(async move {
-            let (mut from_node, mut to_node) = tokio::io::split(connecting.await?);
-            let mut buffer = vec![0; 1 << 16];
-            let (client, relay) = tokio::io::duplex(buffer.len());
-            let (mut from_client, mut to_client) = tokio::io::split(relay);
-            tokio::spawn(async move { tokio::io::copy(&mut from_node, &mut to_client).await });
-            tokio::spawn(async move {
-                while let length @ 1.. = from_client.read(&mut buffer).await? {
-                    for line in buffer[..length].split_inclusive(|byte| *byte == b'\n') {
-                        if line.starts_with(KEY.as_bytes()) {
-                            sleep(SECOND + SECOND / 10).await;
-                        }
-                        to_node.write_all(line).await?;
-                    }
-                }
-                io::Result::Ok(())
-            });
-            Ok(Box::new(client) as Box<dyn Wire>)
-        })
-    }
-
-    fn next_seed(&self) -> Option<u64> {
-        self.0.next_seed()
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_timeout_of_the_latest_run_is_reported_and_allows_no_extra_attempt() {
     let (nodes, net, builder) = synchronized_pipes(3);
     let slow = Redlock::builder(nodes.iter().map(EmbeddedNode::url)).ttl(TTL).max_ttl(MAX_TTL);
-    let slow = slow.time_limit(SECOND).connector(Arc::new(SlowRecord(net)));
+    let slow = slow.connector(intercept(&net, Action::Delay(SECOND + SECOND / 10).on(KEY)));
+    let slow = slow.time_limit(SECOND);
     let [first, second] = [builder, slow].map(|it| due_job(&it.build().unwrap(), "a"));
     first.run_until(sleep(SECOND), async |_| Err("failed"), drop).await;
 

@@ -1,8 +1,7 @@
 //! Tests endpoints that are not a plain Redis server: proxies that support few commands, managed
 //! services that forbid some, Sentinels, failover pairs, and ports that use another protocol.
 //!
-//! The intermediaries in `support/intermediaries.rs` imitate each of these, based on its
-//! documentation or source code.
+//! A proxy imitates each of these, based on its documentation or source code.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,11 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorlock::seam::{MEMBERSHIP_KEY_PREFIX, text};
 use quorlock::{Error, Event, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::Cluster;
+use quorlock_testkit::command_proxy::{Action, CommandProxy, Rule};
 use quorlock_testkit::embedded::{EmbeddedNode, Role};
 use redis::Script;
 
-use crate::support::intermediaries::Forwarder;
-use crate::support::intermediaries::{Action, Interceptor, intercept_last};
+use crate::support::intermediaries::{Forwarder, intercept_last};
 use crate::support::{
     BOUND, Events, MAX_TTL, MINUTE, assert_no_residue, builder_via, eventually, plaintext_cluster,
 };
@@ -27,12 +26,15 @@ fn handle_via(cluster: &Cluster, urls: Vec<String>) -> Redlock {
         .expect("the settings should be valid")
 }
 
-/// Returns the error from `lock` when two of three nodes follow `rule`. The call must fail early
-/// despite its long wait timeout.
-async fn lock_error(rule: impl Fn(&[String]) -> Action + Clone + Send + Sync + 'static) -> String {
+/// Returns the error from `lock` when two of three nodes follow `rule`.
+async fn lock_error(rule: impl Rule + Clone) -> String {
     let cluster = plaintext_cluster(3).await;
-    let (_services, urls) = intercept_last(&cluster, 2, rule).await;
-    let redlock = handle_via(&cluster, urls);
+    let (_services, urls) = intercept_last(&cluster, 2, rule);
+    early_error(&handle_via(&cluster, urls)).await
+}
+
+/// Returns the error from `lock`, which must fail early despite its long wait timeout.
+async fn early_error(redlock: &Redlock) -> String {
     let request = redlock.lock("a").wait_for(10 * MINUTE);
     let refused = tokio::time::timeout(BOUND, async { request.await }).await;
     refused.expect("`lock` should fail early").expect_err("two nodes should refuse").to_string()
@@ -42,15 +44,11 @@ fn is_one_of(words: &[String], names: &[&str]) -> bool {
     words.first().is_some_and(|word| names.contains(&word.as_str()))
 }
 
-fn error_reply(line: &str) -> Action {
-    Action::Sends(format!("-{line}\r\n").into_bytes())
-}
-
 #[tokio::test]
 async fn a_connection_loads_missing_scripts_or_all_if_script_exists_is_denied() {
     let cluster = plaintext_cluster(1).await;
     let scripts_loaded = async |rule: fn(&[String]) -> Action| {
-        let (services, urls) = intercept_last(&cluster, 1, rule).await;
+        let (services, urls) = intercept_last(&cluster, 1, rule);
         let redlock = handle_via(&cluster, urls);
         redlock.lock("a").await.expect("lock failed").release().await.expect("release failed");
         redlock.close(BOUND).await.expect("every release should be confirmed");
@@ -58,7 +56,7 @@ async fn a_connection_loads_missing_scripts_or_all_if_script_exists_is_denied() 
         commands.iter().filter(|command| command.starts_with("SCRIPT LOAD")).count()
     };
     let all = scripts_loaded(|words| match words {
-        [_, exists, ..] if exists == "EXISTS" => error_reply("NOPERM no permissions to run it"),
+        [_, exists, ..] if exists == "EXISTS" => Action::reject("NOPERM no permissions to run it"),
         _ => Action::Forward,
     });
     let all = all.await;
@@ -75,11 +73,8 @@ async fn a_connection_loads_missing_scripts_or_all_if_script_exists_is_denied() 
 #[tokio::test]
 async fn a_node_that_received_no_acquire_gets_no_release() {
     let cluster = plaintext_cluster(5).await;
-    let rule = |words: &[String]| match words {
-        [] => Action::Forward,
-        _ => error_reply("ERR no backend"),
-    };
-    let (services, urls) = intercept_last(&cluster, 2, rule).await;
+    let rule = |_: &[String]| Action::reject("ERR no backend");
+    let (services, urls) = intercept_last(&cluster, 2, rule);
     let redlock = handle_via(&cluster, urls);
     for _ in 0..10 {
         redlock
@@ -108,11 +103,11 @@ async fn g7_an_oversized_handshake_reply_closes_the_connection() {
         let cluster = plaintext_cluster(3).await;
         let rule = move |words: &[String]| match words {
             words if is_one_of(words, &["EVAL", "EVALSHA"]) => {
-                Action::Sends(long.clone().into_bytes())
+                Action::Reply(long.clone().into_bytes())
             }
             _ => Action::Forward,
         };
-        let (_services, urls) = intercept_last(&cluster, 2, rule).await;
+        let (_services, urls) = intercept_last(&cluster, 2, rule);
         let refused =
             handle_via(&cluster, urls).try_lock("a").await.expect_err("two nodes should fail");
         assert!(refused.to_string().contains("more than it was asked for"), "{refused}");
@@ -130,7 +125,7 @@ async fn permanent_server_errors_are_reported_immediately() {
         "ERR SELECT is not allowed in cluster mode",
     ] {
         let rule = move |words: &[String]| match words {
-            words if is_one_of(words, &["EVAL", "EVALSHA"]) => error_reply(reply),
+            words if is_one_of(words, &["EVAL", "EVALSHA"]) => Action::reject(reply),
             _ => Action::Forward,
         };
         let message = lock_error(rule).await;
@@ -142,26 +137,28 @@ async fn permanent_server_errors_are_reported_immediately() {
 /// commands is required to succeed.
 #[tokio::test]
 async fn the_reason_a_server_gives_before_hanging_up_is_reported() {
-    let rule = |words: &[String]| match words {
-        [] => {
-            Action::HangsUp(b"-DENIED Redis is running in protected mode because no password\r\n")
-        }
-        _ => Action::Forward,
-    };
-    let message = lock_error(rule).await;
+    let cluster = plaintext_cluster(3).await;
+    let reason = b"-DENIED Redis is running in protected mode because no password\r\n";
+    let mut urls = cluster.urls();
+    let _services = [1, 2].map(|index| {
+        let node = cluster.node(index).addr();
+        let service = CommandProxy::always(node, Action::HangUp(reason));
+        urls[index] = urls[index].replace(&node.to_string(), &service.addr().to_string());
+        service
+    });
+    let message = early_error(&handle_via(&cluster, urls)).await;
     assert!(message.contains("DENIED Redis is running in protected mode"), "{message}");
 }
 
 #[tokio::test]
 async fn a_password_in_place_of_the_username_is_explained_without_revealing_it() {
     let cluster = plaintext_cluster(1).await;
-    let rule = |words: &[String]| match words {
-        [] => Action::Forward,
-        _ => error_reply("WRONGPASS invalid username-password pair or user is disabled."),
+    let rule = |_: &[String]| {
+        Action::reject("WRONGPASS invalid username-password pair or user is disabled.")
     };
-    let service = Interceptor::start(cluster.node(0).addr(), rule).await;
+    let service = CommandProxy::start(cluster.node(0).addr(), rule);
     for (login, has_hint) in [("S3cret", true), (":S3cret", false), ("app:S3cret", false)] {
-        let redlock = handle_via(&cluster, vec![format!("redis://{login}@{}", service.address)]);
+        let redlock = handle_via(&cluster, vec![format!("redis://{login}@{}", service.addr())]);
         let message = redlock.try_lock("a").await.unwrap_err().to_string();
         assert_eq!(message.contains("`:PASSWORD@HOST`"), has_hint, "{message}");
         assert!(
@@ -176,10 +173,10 @@ async fn a_sentinel_is_identified_in_the_error() {
     let rule = |words: &[String]| match words {
         [info, ..] if info == "INFO" => {
             let info = "# Server\r\nredis_version:7.0.15\r\nredis_mode:sentinel\r\nrun_id:0a\r\n";
-            Action::Sends(format!("${}\r\n{info}\r\n", info.len()).into_bytes())
+            Action::Reply(format!("${}\r\n{info}\r\n", info.len()).into_bytes())
         }
         [name, ..] if ["EVAL", "EVALSHA", "SCRIPT", "COMMAND", "GET"].contains(&name.as_str()) => {
-            error_reply(&format!("ERR unknown command '{name}', with args beginning with: "))
+            Action::reject(&format!("ERR unknown command '{name}', with args beginning with: "))
         }
         _ => Action::Forward,
     };
@@ -191,14 +188,14 @@ async fn a_sentinel_is_identified_in_the_error() {
 /// responds to everything with `act`.
 async fn handshake_error(scheme: &str, act: Action) -> String {
     let cluster = plaintext_cluster(1).await;
-    let service = Interceptor::start(cluster.node(0).addr(), move |_| act.clone()).await;
+    let service = CommandProxy::always(cluster.node(0).addr(), act);
     let key = rcgen::KeyPair::generate().expect("failed to generate a key");
     let certificate =
         rcgen::CertificateParams::new(["localhost".to_owned()]).expect("the name should be valid");
     let certificate = certificate.self_signed(&key).expect("failed to sign the certificate");
     let roots = tempfile::NamedTempFile::new().expect("failed to create a temporary file");
     std::fs::write(roots.path(), certificate.pem()).expect("failed to write the certificate");
-    let url = format!("{scheme}://localhost:{}", service.address.port());
+    let url = format!("{scheme}://localhost:{}", service.addr().port());
     let redlock = Redlock::builder([url])
         .tls_roots(roots.path())
         .build()
@@ -211,13 +208,13 @@ async fn handshake_error(scheme: &str, act: Action) -> String {
 
 #[tokio::test]
 async fn a_tls_mismatch_suggests_the_other_url_scheme() {
-    let alert = Action::Sends(b"\x15\x03\x03\x00\x02\x02\x46".to_vec());
-    for act in [Action::HangsUp(b""), alert] {
+    let alert = Action::Reply(b"\x15\x03\x03\x00\x02\x02\x46".to_vec());
+    for act in [Action::HangUp(b""), alert] {
         let message = handshake_error("redis", act.clone()).await;
         assert!(message.contains("`rediss://`"), "{act:?}: {message}");
     }
-    let unknown = Action::Sends(b"-ERR unknown command\r\n".to_vec());
-    for act in [Action::HangsUp(b""), unknown, Action::Silence] {
+    let unknown = Action::Reply(b"-ERR unknown command\r\n".to_vec());
+    for act in [Action::HangUp(b""), unknown, Action::HoldUntil(Arc::default())] {
         let message = handshake_error("rediss", act.clone()).await;
         assert!(message.contains("`redis://`"), "{act:?}: {message}");
     }
@@ -228,7 +225,7 @@ async fn a_tls_mismatch_suggests_the_other_url_scheme() {
 #[tokio::test]
 async fn a_port_that_accepts_and_hangs_up_is_reported_as_a_server_that_may_be_down() {
     for scheme in ["redis", "rediss"] {
-        let message = handshake_error(scheme, Action::HangsUp(b"")).await;
+        let message = handshake_error(scheme, Action::HangUp(b"")).await;
         assert!(message.contains("the server may be down behind a proxy"), "{scheme}: {message}");
     }
 }
@@ -306,11 +303,10 @@ async fn locks_work_through_a_proxy_that_hangs_up_on_unknown_commands() {
     let cluster = plaintext_cluster(3).await;
     let known = ["AUTH", "PING", "GET", "SET", "DEL", "EVAL", "EVALSHA"];
     let rule = move |words: &[String]| match words {
-        [] => Action::Forward,
         words if is_one_of(words, &known) => Action::Forward,
-        _ => Action::HangsUp(b""),
+        _ => Action::HangUp(b""),
     };
-    let (_services, urls) = intercept_last(&cluster, 3, rule).await;
+    let (_services, urls) = intercept_last(&cluster, 3, rule);
     let redlock = handle_via(&cluster, urls);
     for _ in 0..3 {
         let guard = redlock.lock("a").await.expect("every node should be usable");
@@ -327,16 +323,16 @@ async fn locks_work_through_a_proxy_that_hangs_up_on_unknown_commands() {
 async fn a_sharded_endpoint_recommends_a_hash_tag() {
     let cluster = plaintext_cluster(1).await;
     for reply in [
-        error_reply("CROSSSLOT Keys in request don't hash to the same slot"),
-        error_reply("ERR CROSSSLOT Keys in request don't hash to the same slot"),
-        Action::Sends(b":-2\r\n".to_vec()),
+        Action::reject("CROSSSLOT Keys in request don't hash to the same slot"),
+        Action::reject("ERR CROSSSLOT Keys in request don't hash to the same slot"),
+        Action::Reply(b":-2\r\n".to_vec()),
     ] {
         let rule = move |words: &[String]| match words {
-            words if is_one_of(words, &["HELLO"]) => error_reply("ERR unknown command"),
+            words if is_one_of(words, &["HELLO"]) => Action::reject("ERR unknown command"),
             [eval, _, keys, ..] if eval.starts_with("EVAL") && keys != "1" => reply.clone(),
             _ => Action::Forward,
         };
-        let (_services, urls) = intercept_last(&cluster, 1, rule).await;
+        let (_services, urls) = intercept_last(&cluster, 1, rule);
         let redlock = handle_via(&cluster, urls);
         for error in [
             redlock.try_lock("a").await.unwrap_err(),
@@ -367,7 +363,7 @@ fn calls_info(words: &[String]) -> bool {
 
 fn info(fields: &str) -> Action {
     let info = format!("# Server\r\nuptime_in_seconds:9\r\n{fields}");
-    Action::Sends(format!("${}\r\n{info}\r\n", info.len()).into_bytes())
+    Action::Reply(format!("${}\r\n{info}\r\n", info.len()).into_bytes())
 }
 
 const FORBIDDEN_IN_SCRIPTS: &str =
@@ -381,13 +377,13 @@ async fn g1_locks_work_and_restarts_are_detected_if_scripts_cannot_call_info() {
     let has_restarted = Arc::new(AtomicBool::new(false));
     let restarts = Arc::clone(&has_restarted);
     let rule = move |words: &[String]| match words {
-        words if calls_info(words) => error_reply(FORBIDDEN_IN_SCRIPTS),
+        words if calls_info(words) => Action::reject(FORBIDDEN_IN_SCRIPTS),
         words if is_one_of(words, &["INFO"]) && restarts.load(Ordering::SeqCst) => {
             info("run_id:0a1b\r\nrole:master\r\nmaster_replid:2c3d\r\n")
         }
         _ => Action::Forward,
     };
-    let (services, urls) = intercept_last(&cluster, 3, rule).await;
+    let (services, urls) = intercept_last(&cluster, 3, rule);
     let redlock = handle_via(&cluster, urls);
     drop(redlock.lock("a").await.expect("a single-key lock should work"));
     drop(redlock.lock(["a", "b"]).await.expect("a multi-key lock should work"));
@@ -413,7 +409,7 @@ async fn a_missing_info_field_is_named_in_the_error() {
         [("role:master\r\n", "INFO reports no run_id"), ("run_id:0a1b\r\n", "INFO reports no role")]
     {
         let rule = move |words: &[String]| match words {
-            words if calls_info(words) => error_reply(FORBIDDEN_IN_SCRIPTS),
+            words if calls_info(words) => Action::reject(FORBIDDEN_IN_SCRIPTS),
             words if is_one_of(words, &["INFO"]) => info(fields),
             _ => Action::Forward,
         };

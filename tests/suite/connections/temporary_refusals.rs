@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use futures::future::join_all;
 use quorlock::{Event, Redlock};
+use quorlock_testkit::command_proxy::{Action, CommandProxy};
 use quorlock_testkit::embedded::{EmbeddedNode, Reply};
 use tokio::time::sleep;
 
-use crate::support::intermediaries::{Action, Interceptor};
 use crate::support::{BOUND, Events, MAX_TTL, MINUTE, MS, eventually, pipes};
 use crate::waiting::notifications::spawn_waiter;
 use crate::waiting::queues::queue_entries;
@@ -19,16 +19,16 @@ const LOADING: &[u8] = b"-LOADING Redis is loading the dataset in memory\r\n";
 /// Starts a node, and a proxy that applies `rule` to each command with its arguments.
 async fn intercepted(
     rule: impl Fn(&str) -> Action + Send + Sync + 'static,
-) -> (EmbeddedNode, Interceptor) {
+) -> (EmbeddedNode, CommandProxy) {
     let node = EmbeddedNode::tcp().await.expect("a port is free");
     EmbeddedNode::bootstrap(std::slice::from_ref(&node), MAX_TTL);
     let address = node.url().replace("redis://", "").parse().expect("the URL has an address");
-    let proxy = Interceptor::start(address, move |words| rule(&words.join(" "))).await;
+    let proxy = CommandProxy::start(address, move |words| rule(&words.join(" ")));
     (node, proxy)
 }
 
-fn builder(proxy: &Interceptor) -> quorlock::Builder {
-    let builder = Redlock::builder([format!("redis://{}", proxy.address)]);
+fn builder(proxy: &CommandProxy) -> quorlock::Builder {
+    let builder = Redlock::builder([format!("redis://{}", proxy.addr())]);
     builder.max_ttl(MAX_TTL).ttl(MINUTE).time_limit(BOUND).wait_for(BOUND)
 }
 
@@ -42,7 +42,7 @@ async fn assert_step_is_repeated(step: &'static str, skipped: usize, refusal: &'
             return Action::Forward;
         }
         noted.get_or_init(|| command.to_owned());
-        Action::Sends(refusal.to_vec())
+        Action::Reply(refusal.to_vec())
     };
     let (node, proxy) = intercepted(rule).await;
     let redlock = builder(&proxy).build().expect("the settings are valid");
@@ -91,9 +91,9 @@ async fn a_refused_kill_is_not_reported_as_a_missing_permission() {
     let has_refused = AtomicBool::new(false);
     let rule = move |command: &str| {
         if command.starts_with("SET r") && !has_hung_up.swap(true, Ordering::Relaxed) {
-            Action::HangsUp(b"")
+            Action::HangUp(b"")
         } else if command.starts_with("CLIENT KILL") && !has_refused.swap(true, Ordering::Relaxed) {
-            Action::Sends(BUSY.to_vec())
+            Action::Reply(BUSY.to_vec())
         } else {
             Action::Forward
         }
@@ -110,9 +110,9 @@ async fn a_refused_question_of_the_node_check_is_not_a_configuration_error() {
     for question in ["INFO", "CLIENT LIST", "CLUSTER NODES"] {
         // Each question is asked only after a certain reply to the script.
         let rule = move |command: &str| match (question, command.starts_with("EVALSHA")) {
-            _ if command == question || command == "INFO clients" => Action::Sends(BUSY.to_vec()),
-            ("INFO", true) => Action::Sends(b"-ERR command is not allowed from script\r\n".into()),
-            ("CLUSTER NODES", true) => Action::Sends(b"-MOVED 1 127.0.0.1:1\r\n".into()),
+            _ if command == question || command == "INFO clients" => Action::Reply(BUSY.to_vec()),
+            ("INFO", true) => Action::Reply(b"-ERR command is not allowed from script\r\n".into()),
+            ("CLUSTER NODES", true) => Action::Reply(b"-MOVED 1 127.0.0.1:1\r\n".into()),
             _ => Action::Forward,
         };
         let (_node, proxy) = intercepted(rule).await;

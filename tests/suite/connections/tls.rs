@@ -1,22 +1,14 @@
 //! Tests connections over TLS, with trusted and untrusted certificates.
 
-use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
 
 use quorlock::{Error, Redlock};
 use quorlock_testkit::{Cluster, Node, Tls, USER, skip};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tempfile::NamedTempFile;
-use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::PrivateKeyDer;
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
 use crate::faults::processes::OtherProcess;
+use crate::support::tls_proxy::TlsProxy;
 use crate::support::{
     MAX_TTL, all_vote, builder_via, cluster, eventually, holders, node_names, plaintext_cluster,
 };
@@ -27,7 +19,7 @@ struct TestCa {
     root: NamedTempFile,
     client: NamedTempFile,
     client_key: NamedTempFile,
-    acceptor: TlsAcceptor,
+    proxy: TlsProxy,
 }
 
 /// Whether the nodes require a client certificate.
@@ -55,30 +47,12 @@ impl TestCa {
         let client_key = KeyPair::generate().expect("failed to generate a key");
         let client = CertificateParams::new(["client".to_owned()]).expect("the name is valid");
         let client = client.signed_by(&client_key, &issuer).expect("failed to sign");
-        #[allow(deprecated, reason = "test nodes do not need post-quantum algorithms")]
-        let provider = Arc::new(ring::default_provider());
-        let mut roots = RootCertStore::empty();
-        roots.add(root.der().clone()).expect("the CA certificate should be valid");
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
-        let config = ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .expect("the provider should support the default versions");
-        let config = match client_auth {
-            ClientAuth::Off => config.with_no_client_auth(),
-            ClientAuth::Required => {
-                config.with_client_cert_verifier(verifier.build().expect("the CA is trusted"))
-            }
-        };
-        let config = config.with_single_cert(
-            vec![node.expect("failed to sign").der().clone()],
-            PrivateKeyDer::try_from(node_key.serialize_der()).expect("the key should be valid"),
-        );
-        let acceptor = TlsAcceptor::from(Arc::new(config.expect("the key should match")));
+        let client_ca = (client_auth == ClientAuth::Required).then_some(&root);
         Self {
             root: temp_file(&root.pem()),
             client: temp_file(&client.pem()),
             client_key: temp_file(&client_key.serialize_pem()),
-            acceptor,
+            proxy: TlsProxy::new(&node.expect("failed to sign"), &node_key, client_ca),
         }
     }
 
@@ -86,12 +60,8 @@ impl TestCa {
     async fn in_front_of(&self, cluster: &Cluster) -> Vec<String> {
         let mut urls = Vec::new();
         for node in cluster.nodes() {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("failed to bind a port");
-            urls.push(format!(
-                "rediss://localhost:{}",
-                listener.local_addr().expect("the listener should be bound").port()
-            ));
-            tokio::spawn(serve(listener, self.acceptor.clone(), node.addr()));
+            let port = self.proxy.in_front_of(node.addr()).await.port();
+            urls.push(format!("rediss://localhost:{port}"));
         }
         urls
     }
@@ -101,17 +71,6 @@ fn temp_file(text: &str) -> NamedTempFile {
     let file = NamedTempFile::new().expect("failed to create a temporary file");
     std::fs::write(file.path(), text).expect("failed to write the file");
     file
-}
-
-async fn serve(listener: TcpListener, acceptor: TlsAcceptor, node: SocketAddr) {
-    while let Ok((client, _)) = listener.accept().await {
-        let acceptor = acceptor.clone();
-        tokio::spawn(async move {
-            let mut client = acceptor.accept(client).await?;
-            let mut server = TcpStream::connect(node).await?;
-            copy_bidirectional(&mut client, &mut server).await
-        });
-    }
 }
 
 fn client(cluster: &Cluster, urls: &[String], trusted: &Path) -> OtherProcess {

@@ -10,11 +10,11 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorlock::seam::{Abort, Connector, Server, Wire};
 use quorlock::{Builder, Redlock};
+use quorlock_testkit::command_proxy::RespReader;
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
-use tokio::io::{AsyncWriteExt, BufReader, DuplexStream};
+use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::sleep;
 
-use crate::support::fake_node::read_command;
 use crate::support::{MINUTE, MS};
 
 /// The TTL and `max_ttl` of the handles.
@@ -142,9 +142,11 @@ impl World {
     }
 
     async fn serve(self, host: String, stream: DuplexStream) -> io::Result<()> {
-        let (mut stream, mut is_logged_in) = (BufReader::new(stream), false);
+        let (read, mut write) = tokio::io::split(stream);
+        let mut read = RespReader::new(read);
+        let mut is_logged_in = false;
         let mut witness = self.witnesses.lock().unwrap()[&host].clone();
-        while let Some(command) = read_command(&mut stream).await? {
+        while let Some(command) = read.command().await {
             let command: Vec<_> = command.iter().map(String::as_str).collect();
             if let ["SENTINEL", "MYID"] = command[..] {
                 witness = self.update(&host, |it| it.questions += 1);
@@ -162,7 +164,7 @@ impl World {
                 _ if witness.password.is_some() && !is_logged_in => "-NOAUTH log in\r\n".into(),
                 (command, None) => witness.reply(command).into(),
             };
-            stream.write_all(&reply).await?;
+            write.write_all(&reply).await?;
         }
         Ok(())
     }

@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorlock::seam::text;
+use quorlock_testkit::command_proxy::RespReader;
 use redis::Script;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::AsyncWriteExt;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
@@ -306,8 +307,8 @@ async fn serve_connection(stream: TcpStream, shared: Arc<Shared>) -> io::Result<
     {
         return Ok(());
     }
-    let mut read = BufReader::new(read);
-    while let Some(words) = read_command(&mut read).await? {
+    let mut read = RespReader::new(read);
+    while let Some(words) = read.command().await {
         let (behavior, normal_reply, lock_value) = shared.receive(&words);
         if !responder.respond(behavior, &normal_reply, &lock_value).await? {
             return Ok(());
@@ -384,30 +385,4 @@ fn with_lock_value(bytes: &[u8], lock_value: &str) -> Vec<u8> {
         Ok(text) => text.replace(LOCK_VALUE, lock_value).into_bytes(),
         Err(_) => bytes.to_vec(),
     }
-}
-
-/// Reads the next command as a list of strings. Returns `None` when the connection is closed.
-/// Reads one command. Returns `None` at the end of the stream.
-pub(crate) async fn read_command(
-    read: &mut BufReader<impl AsyncRead + Unpin>,
-) -> io::Result<Option<Vec<String>>> {
-    let Some(length) = read_length(read, '*').await? else { return Ok(None) };
-    let mut words = Vec::with_capacity(length);
-    for _ in 0..length {
-        let Some(length) = read_length(read, '$').await? else { return Ok(None) };
-        let mut word = vec![0; length + 2];
-        read.read_exact(&mut word).await?;
-        word.truncate(length);
-        words.push(String::from_utf8(word).expect("the command is valid UTF-8"));
-    }
-    Ok(Some(words))
-}
-
-async fn read_length(
-    read: &mut BufReader<impl AsyncRead + Unpin>,
-    prefix: char,
-) -> io::Result<Option<usize>> {
-    let mut line = String::new();
-    read.read_line(&mut line).await?;
-    Ok(line.trim_end().strip_prefix(prefix).and_then(|digits| digits.parse().ok()))
 }

@@ -5,6 +5,8 @@
 
 pub(crate) mod fake_node;
 pub(crate) mod intermediaries;
+#[path = "../../../crates/quorlock-cli/tests/cli/tls_proxy.rs"]
+pub(crate) mod tls_proxy;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

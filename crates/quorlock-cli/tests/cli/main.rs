@@ -14,3 +14,5 @@ mod pipes;
 mod run;
 #[cfg(target_os = "linux")]
 mod support;
+#[cfg(target_os = "linux")]
+mod tls_proxy;

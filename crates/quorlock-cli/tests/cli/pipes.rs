@@ -1,21 +1,14 @@
 //! Tests that every file the CLI reads or writes can be a named pipe, `<(...)` or `/dev/stdin`.
 
 use std::process::Command;
-use std::sync::Arc;
 
 use quorlock::seam::DEFAULT_MAX_TTL;
 use quorlock_testkit::{Backend, Cluster};
 use rustix::process::Signal;
 use tempfile::TempDir;
-use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::PrivateKeyDer;
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
 use crate::support::{AS_PID_1, Started, is_supported, text, until};
+use crate::tls_proxy::TlsProxy;
 
 /// Defines `q`, which runs `quorlock` with a timeout, and `serve FILE`, which writes FILE to the
 /// named pipe `fifo` exactly once.
@@ -53,31 +46,9 @@ impl Host {
         let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         self.write("cert.pem", &identity.cert.pem());
         self.write("key.pem", &identity.signing_key.serialize_pem());
-        #[allow(deprecated, reason = "test nodes need no post-quantum algorithms")]
-        let provider = Arc::new(ring::default_provider());
-        let mut roots = RootCertStore::empty();
-        roots.add(identity.cert.der().clone()).unwrap();
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
-        let key = PrivateKeyDer::try_from(identity.signing_key.serialize_der()).unwrap();
-        let config = ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_client_cert_verifier(verifier.build().unwrap())
-            .with_single_cert(vec![identity.cert.der().clone()], key);
-        let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+        let proxy = TlsProxy::new(&identity.cert, &identity.signing_key, Some(&identity.cert));
         for (node, url) in self.nodes.nodes().iter().zip(&mut self.urls) {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            *url = format!("rediss://{}", listener.local_addr().unwrap());
-            let (acceptor, address) = (acceptor.clone(), node.addr());
-            tokio::spawn(async move {
-                while let Ok((client, _)) = listener.accept().await {
-                    let handshake = acceptor.accept(client);
-                    tokio::spawn(async move {
-                        let mut server = TcpStream::connect(address).await?;
-                        copy_bidirectional(&mut handshake.await?, &mut server).await
-                    });
-                }
-            });
+            *url = format!("rediss://{}", proxy.in_front_of(node.addr()).await);
         }
     }
 

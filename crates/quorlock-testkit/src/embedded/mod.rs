@@ -59,7 +59,7 @@ use crate::bootstrap;
 use crate::proxy::wire::{Pipe, Port, lock};
 
 /// The capacity of a pipe in bytes, which is comparable to a socket buffer.
-const PIPE_CAPACITY: usize = 64 << 10;
+pub(crate) const PIPE_CAPACITY: usize = 64 << 10;
 
 /// A Redis test double that runs inside this process.
 ///

@@ -1,64 +1,22 @@
 //! Runs the CLI on endpoints that pass the node check, but fail some requests.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
 use std::thread;
+
+use quorlock_testkit::command_proxy::{Action, CommandProxy, Rule};
 
 use super::server::{Server, finding, quorlock, report, text};
 
-/// Returns the error reply for a command, or `None` to forward it.
-type Rejection = fn(&[String]) -> Option<&'static str>;
-
-/// Starts a proxy that runs until the test process exits, and returns its URL.
-fn proxy(server: &Server, rejection: Rejection) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port should be free");
-    let address = listener.local_addr().expect("the listener should have an address");
-    let port = server.port;
-    thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            thread::spawn(move || forward(&client, port, rejection));
-        }
-    });
-    format!("redis://{address}?quarantine=off")
-}
-
-/// Serves one connection. The server produces the errors, which keeps the replies in order.
-fn forward(mut client: &TcpStream, port: u16, rejection: Rejection) -> io::Result<()> {
-    let mut server = &TcpStream::connect(("127.0.0.1", port))?;
-    client.set_nodelay(true)?;
-    server.set_nodelay(true)?;
-    thread::scope(|scope| {
-        scope.spawn(move || io::copy(&mut server, &mut client));
-        let mut requests = BufReader::new(client);
-        while let Some(mut words) = read_command(&mut requests) {
-            if let Some(error) = rejection(&words) {
-                words = ["EVAL", "return { err = ARGV[1] }", "0", error].map(str::to_owned).into();
-            }
-            server.write_all(&redis::Cmd::new().arg(words).get_packed_command())?;
-        }
-        server.shutdown(Shutdown::Both)
-    })
-}
-
-fn read_command(reader: &mut BufReader<&TcpStream>) -> Option<Vec<String>> {
-    let length = |reader: &mut BufReader<&TcpStream>| -> Option<usize> {
-        reader.lines().next()?.ok()?.get(1..)?.parse().ok()
-    };
-    let mut words = Vec::new();
-    for _ in 0..length(reader)? {
-        let mut word = vec![0; length(reader)? + 2];
-        reader.read_exact(&mut word).ok()?;
-        words.push(String::from_utf8_lossy(word.strip_suffix(b"\r\n")?).into_owned());
-    }
-    Some(words)
+/// Starts a proxy, and returns it with its URL.
+fn proxy(server: &Server, rule: impl Rule) -> (CommandProxy, String) {
+    let proxy = CommandProxy::start(([127, 0, 0, 1], server.port).into(), rule);
+    let url = format!("redis://{}?quarantine=off", proxy.addr());
+    (proxy, url)
 }
 
 #[test]
 fn repeated_failures_to_read_a_completion_record_are_reported_and_end_a_limited_wait() {
     let Some(server) = Server::start("") else { return };
-    let url = proxy(&server, |words| {
-        words.iter().any(|word| word.starts_with("quorlock:done:")).then_some("LOADING this shard")
-    });
+    let (_proxy, url) = proxy(&server, Action::reject("LOADING this shard").on("quorlock:done:"));
     for option in ["--no-wait", "--wait=2s"] {
         let output =
             quorlock(&url, &["run", option, "--once", "1", "a", "--", "true"]).output().unwrap();
@@ -83,10 +41,11 @@ fn doctor(url: &str, prefix: &str) -> (Option<i32>, String) {
 #[test]
 fn doctor_fails_on_a_sharded_endpoint_until_the_prefix_has_a_hash_tag() {
     let Some(server) = Server::start("") else { return };
-    let url = proxy(&server, |words| {
+    let rule = Action::reject("CROSSSLOT Keys in request").when(|words| {
         let has_several_keys = words[0].starts_with("EVAL") && !["0", "1"].contains(&&*words[2]);
-        (has_several_keys && !words[3].contains('{')).then_some("CROSSSLOT Keys in request")
+        has_several_keys && !words[3].contains('{')
     });
+    let (_proxy, url) = proxy(&server, rule);
     // With tracking, a plain lock has only one key.
     for (url, expected) in [(url.clone(), 1), (url + "&protocol=resp2", 2)] {
         let (code, printed) = doctor(&url, "");
@@ -99,9 +58,7 @@ fn doctor_fails_on_a_sharded_endpoint_until_the_prefix_has_a_hash_tag() {
 #[test]
 fn doctor_fails_if_only_some_names_can_be_locked() {
     let Some(server) = Server::start("") else { return };
-    let url = proxy(&server, |words| {
-        words.iter().any(|word| word.contains("doctor-9-")).then_some("LOADING this shard")
-    });
+    let (_proxy, url) = proxy(&server, Action::reject("LOADING this shard").on("doctor-9-"));
     let (code, printed) = doctor(&url, "");
     assert!(code == Some(2) && printed.contains("LOADING this shard"), "{printed}");
     assert!(printed.contains("Locks cannot be acquired"), "{printed}");
@@ -132,9 +89,9 @@ fn concurrent_doctors_need_only_the_documented_keys_and_leave_no_locks() {
 #[test]
 fn doctor_reports_a_server_without_the_commands_of_redis_6_2() {
     let Some(server) = Server::start("") else { return };
-    let url = proxy(&server, |words| {
-        (words[0] == "EVAL" && words[1].contains("BYSCORE")).then_some("ERR syntax error")
-    });
+    let rule = Action::reject("ERR syntax error")
+        .when(|words| words[0] == "EVAL" && words[1].contains("BYSCORE"));
+    let (_proxy, url) = proxy(&server, rule);
     let report = report(&mut quorlock(&url, &[]));
     assert!(finding(&report, "version").is_some(), "{report}");
 }

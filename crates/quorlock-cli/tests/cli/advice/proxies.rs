@@ -1,11 +1,10 @@
 //! Runs the CLI behind a mock proxy that blocks some commands, either by rejecting them or by
 //! closing the connection.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::thread;
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use quorlock_testkit::command_proxy::{Action, CommandProxy};
 use quorlock_testkit::{Backend, Cluster};
 
 use super::server::{finding, quorlock, report, text, wait_until};
@@ -16,77 +15,17 @@ const MAX_TTL: Duration = Duration::from_secs(60);
 /// A predicate that selects the commands that the proxy does not forward.
 type Blocked = fn(&[String]) -> bool;
 
-/// How the proxy responds to a blocked command.
-#[derive(Clone, Copy, Debug)]
-enum Reaction {
-    Reject,
-    /// Closes the connection without replying to the pipeline's earlier commands, as twemproxy does.
-    HangUp,
+/// Returns the two ways in which a proxy responds to a blocked command.
+fn reactions() -> [Action; 2] {
+    [Action::reject("ERR unknown command"), Action::Abort]
 }
 
-/// Starts a proxy that runs until the test process exits, and returns its address.
-fn proxy(server: SocketAddr, blocked: Blocked, reaction: Reaction) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            thread::spawn(move || forward(client, server, blocked, reaction));
-        }
-    });
-    address
-}
-
-/// Serves one connection, one pipeline at a time. The proxy speaks only RESP2.
-fn forward(
-    mut client: TcpStream,
-    server: SocketAddr,
-    blocked: Blocked,
-    reaction: Reaction,
-) -> io::Result<()> {
-    client.set_nodelay(true)?;
-    let mut server = TcpStream::connect(server)?;
-    let mut requests = BufReader::new(client.try_clone()?);
-    let mut replies = BufReader::new(server.try_clone()?);
-    let mut unsent = Vec::new();
-    loop {
-        let (request, words) = read_value(&mut requests)?;
-        match (blocked(&words), reaction) {
-            (true, Reaction::HangUp) => return Ok(()),
-            (false, _) if words[0] != "HELLO" => {
-                server.write_all(&request)?;
-                unsent.extend(read_value(&mut replies)?.0);
-            }
-            _ => unsent.extend(b"-ERR unknown command\r\n"),
-        }
-        if requests.buffer().is_empty() {
-            client.write_all(&unsent)?;
-            unsent.clear();
-        }
-    }
-}
-
-/// Reads one RESP2 value, and returns its raw bytes and the bulk strings that it contains.
-fn read_value(reader: &mut BufReader<TcpStream>) -> io::Result<(Vec<u8>, Vec<String>)> {
-    let (mut bytes, mut words, mut pending) = (Vec::new(), Vec::new(), 1);
-    while pending > 0 {
-        let mut line = String::new();
-        if reader.read_line(&mut line)? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        bytes.extend(line.bytes());
-        pending -= 1;
-        match (&line[..1], line[1..].trim().parse::<usize>()) {
-            ("*", Ok(length)) => pending += length,
-            ("$", Ok(length)) => {
-                let mut bulk = vec![0; length + 2];
-                reader.read_exact(&mut bulk)?;
-                words.push(String::from_utf8_lossy(&bulk[..length]).into_owned());
-                bytes.extend(bulk);
-            }
-            _ => {}
-        }
-    }
-    Ok((bytes, words))
+/// Starts a proxy that speaks only RESP2.
+fn proxy(server: SocketAddr, blocked: Blocked, reaction: Action) -> CommandProxy {
+    let only_resp2 = Action::reject("ERR unknown command").when(|words| words[0] == "HELLO");
+    let rule =
+        move |words: &[String]| if blocked(words) { reaction.clone() } else { only_resp2(words) };
+    CommandProxy::start(server, rule)
 }
 
 fn is_keyless_script(words: &[String]) -> bool {
@@ -100,16 +39,17 @@ fn has_no_key(words: &[String]) -> bool {
 }
 
 /// Runs `status`, `bootstrap` and `doctor` behind a proxy that blocks the selected commands.
-/// Repeats this with a new node for each [`Reaction`].
+/// Repeats this with a new node for each of the [`reactions`].
 fn check(blocked: Blocked) {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.unwrap();
     let is_blocked = |words: [&str; 2]| blocked(&words.map(str::to_owned));
-    for reaction in [Reaction::Reject, Reaction::HangUp] {
+    for reaction in reactions() {
         let cluster = Cluster::builder(1).backend(Backend::Embedded).unpooled().start();
         let cluster = runtime.block_on(cluster).unwrap();
-        let url = format!("redis://{}", proxy(cluster.node(0).addr(), blocked, reaction));
+        let proxy = proxy(cluster.node(0).addr(), blocked, reaction.clone());
+        let url = format!("redis://{}", proxy.addr());
         // After a flush the node is in quarantine, so `bootstrap` has work to do.
         runtime.block_on(cluster.node(0).command(&["FLUSHALL"])).unwrap();
 
@@ -163,12 +103,12 @@ async fn scheduled_jobs_run_and_check_the_clock_behind_a_proxy_that_routes_only_
     };
     // The latest run was due within the last hour, so no other run becomes due during the test.
     let schedule = jiff::Timestamp::now().strftime("CRON_TZ=UTC 0 %H * * *").to_string();
-    for reaction in [Reaction::Reject, Reaction::HangUp] {
+    for reaction in reactions() {
         let cluster = Cluster::builder(1).backend(Backend::Embedded).unpooled().start();
         let cluster = cluster.await.unwrap();
         cluster.node(0).command(&["FLUSHALL"]).await.unwrap();
-        let address = proxy(cluster.node(0).addr(), blocked, reaction);
-        let url = format!("redis://{address}?quarantine=off");
+        let proxy = proxy(cluster.node(0).addr(), blocked, reaction.clone());
+        let url = format!("redis://{}?quarantine=off", proxy.addr());
         let status = ["status", "--schedule", &schedule, "job"];
         let run = ["run", "--schedule", &schedule, "job", "--", "/bin/sh", "-c", ":"];
         for (args, code) in [(&status[..], 1), (&run, 0), (&status, 0), (&["jobs"], 0)] {

@@ -1,56 +1,27 @@
 //! Counts what the history costs, through a proxy in front of a single node.
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::channel;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use quorlock_testkit::{scaled, skip};
+use quorlock_testkit::command_proxy::{Action, CommandProxy};
+use quorlock_testkit::{poll, scaled, skip};
+use tokio::sync::SetOnce;
 
-use crate::support::{Nodes, text};
+use crate::support::{Nodes, Started, text, until};
 
-/// Returns `quorlock ARGS` with a proxy for its only node. `observe` sees each chunk of data before
-/// it is passed on, together with `true` if the client sent it.
-fn proxied(
-    nodes: &Nodes,
-    line: &str,
-    observe: impl Fn(bool, &[u8]) + Clone + Send + 'static,
-) -> Command {
-    let (listener, node) = (TcpListener::bind("127.0.0.1:0").unwrap(), nodes.first_address());
-    let url = nodes.urls().replace(&node.to_string(), &listener.local_addr().unwrap().to_string());
-    std::thread::spawn(move || {
-        listener.incoming().for_each(|client| forward(client.unwrap(), node, &observe))
-    });
+const HISTORY: &str = "quorlock:history:";
+
+/// Returns `quorlock ARGS` with a proxy for its only node.
+fn proxied(nodes: &Nodes, proxy: &CommandProxy, line: &str) -> Command {
+    let node = nodes.first_address();
+    let url = nodes.urls().replace(&node.to_string(), &proxy.addr().to_string());
     let mut command = nodes.quorlock(line.split(' '));
     command
         .env("QUORLOCK_NODES", url)
         .env("QUORLOCK_NODE_NAMES", format!("{node}/0"))
         .env("QUORLOCK_TIME_LIMIT", "3s");
     command
-}
-
-fn forward(
-    client: TcpStream,
-    node: SocketAddr,
-    observe: &(impl Fn(bool, &[u8]) + Clone + Send + 'static),
-) {
-    let server = TcpStream::connect(node).unwrap();
-    for (is_request, from, to) in [(true, &client, &server), (false, &server, &client)] {
-        let (mut from, mut to, observe) =
-            (from.try_clone().unwrap(), to.try_clone().unwrap(), observe.clone());
-        to.set_nodelay(true).unwrap();
-        std::thread::spawn(move || {
-            let mut buffer = vec![0; 1 << 16];
-            while let Ok(count @ 1..) = from.read(&mut buffer) {
-                observe(is_request, &buffer[..count]);
-                let _ = to.write_all(&buffer[..count]);
-            }
-            let _ = to.shutdown(Shutdown::Write);
-        });
-    }
 }
 
 #[test]
@@ -60,24 +31,17 @@ fn the_command_starts_before_any_history_request_has_reached_a_node() {
         skip("the proxy cannot read encrypted requests");
         return;
     }
-    let (file, (verdict, verdicts)) = (directory.path().join("started"), channel());
-    let started = file.clone();
-    // The proxy holds back each history request until the command has started. It gives up well
-    // before the client's request timeout, so a client that waits for a reply is caught.
-    let mut run = proxied(&nodes, "run --ttl 58s --once 1 a -- touch", move |_, data| {
-        if String::from_utf8_lossy(data).contains("quorlock:history:") {
-            let end = Instant::now() + Duration::from_secs(10);
-            while !started.exists() && Instant::now() < end {
-                std::thread::sleep(Duration::from_millis(2));
-            }
-            let _ = verdict.send(started.exists());
-        }
-    });
-    let output = run.arg(&file).env("QUORLOCK_TIME_LIMIT", "19s").output().unwrap();
-    assert!(output.status.success(), "{}", text(&output));
-    let verdicts: Vec<_> = verdicts.try_iter().collect();
-    let awaited = verdicts.iter().filter(|has_started| !**has_started).count();
-    assert!(!verdicts.is_empty() && awaited == 0, "{verdicts:?}");
+    let file = directory.path().join("started");
+    let started = Arc::new(SetOnce::new());
+    let rule = Action::HoldUntil(Arc::clone(&started)).on(HISTORY);
+    let proxy = CommandProxy::start(nodes.first_address(), rule);
+    let mut run = proxied(&nodes, &proxy, "run --ttl 58s --once 1 a -- touch");
+    let mut run = Started::new(run.arg(&file).env("QUORLOCK_TIME_LIMIT", "19s"));
+    until("a history request is sent", || proxy.received().concat().find(HISTORY));
+    // This gives up well before the request timeout, so a client that waits for a reply is caught.
+    poll::until(Duration::from_secs(10), "the command starts", || file.exists().then_some(()));
+    started.set(()).unwrap();
+    assert!(run.wait().success());
 }
 
 #[test]
@@ -87,14 +51,10 @@ fn ten_times_as_many_jobs_with_full_histories_take_at_most_ten_times_the_traffic
     let entries: Vec<_> = (0..100).map(entry).collect();
     let traffic = |added: std::ops::Range<usize>| {
         added.clone().for_each(|job| nodes.add_history(&format!("job-{job:03}"), &entries));
-        let bytes = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
-        let counts = Arc::clone(&bytes);
-        let mut jobs = proxied(&nodes, "jobs", move |is_request, data| {
-            counts[usize::from(is_request)].fetch_add(data.len(), Ordering::SeqCst);
-        });
-        let output = jobs.output().unwrap();
+        let proxy = CommandProxy::start(nodes.first_address(), |_| Action::Forward);
+        let output = proxied(&nodes, &proxy, "jobs").output().unwrap();
         assert_eq!(text(&output).matches(" succeeded ").count(), added.end, "{}", text(&output));
-        bytes.each_ref().map(|count| count.load(Ordering::SeqCst))
+        [proxy.reply_bytes(), proxy.received().concat().len()]
     };
     let jobs = scaled(20, 100);
     let (few, many) = (traffic(0..jobs), traffic(jobs..10 * jobs));
