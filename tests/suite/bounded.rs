@@ -134,6 +134,9 @@ fn g7_released_locks_leak_no_memory() {
 /// `waiting/progress.rs` counts the commands on five nodes, for both kinds of queue.
 #[test]
 fn g7_the_cost_of_a_handover_does_not_scale_with_the_number_of_waiting_processes() {
+    if std::fs::File::open("/proc/self/schedstat").is_err() {
+        return skip("measuring the CPU time of a process requires /proc/PID/schedstat");
+    }
     let figures = Figures::run("crowd", &["--processes", "50", "--nodes", "1"]);
     if figures.0.is_empty() {
         return skip("embedded nodes do not report commands or CPU time");

@@ -181,7 +181,8 @@ pub(crate) fn socket(directory: &Path) -> PathBuf {
 ///
 /// Ports are assigned sequentially from a random starting point. The port of a crashed node looks
 /// free, so picking each port at random could give it to another test in this process.
-pub(crate) fn free_loopback() -> Option<SocketAddr> {
+#[doc(hidden)]
+pub fn free_loopback() -> Option<SocketAddr> {
     static NEXT: LazyLock<AtomicUsize> =
         LazyLock::new(|| rand::random_range(0..PORT_RANGE.len()).into());
     let next = |_| PORT_RANGE.clone().nth(NEXT.fetch_add(1, Ordering::Relaxed) % PORT_RANGE.len());

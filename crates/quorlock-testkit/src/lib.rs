@@ -195,7 +195,7 @@ pub mod simulation;
 mod skip;
 
 pub use self::{
-    access::{NEWER_RIGHTS, Tls, USER, rights},
+    access::{NEWER_RIGHTS, Tls, USER, free_loopback, rights},
     backend::Backend,
     cluster::{Cluster, ClusterBuilder},
     error::Error,

@@ -2,12 +2,14 @@
 //! problem and that the commands it suggests fix it.
 
 use std::net::TcpStream;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::Duration;
 
 use quorlock_testkit::embedded::{ClockJump, Mode};
 use quorlock_testkit::{Backend, Cluster, Node, rights, skip};
 use serde_json::Value;
+
+use crate::environment::cli;
 
 /// Explicit node names, so that a node keeps its identity when a test changes its URL.
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -64,8 +66,8 @@ impl Fixture {
     }
 
     async fn doctor(&self, urls: &[String], settings: Settings, args: &[&str]) -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quorlock"));
-        command.env_clear().env("QUORLOCK_NODES", urls.join(","));
+        let mut command = cli();
+        command.env("QUORLOCK_NODES", urls.join(","));
         command.env("QUORLOCK_NODE_NAMES", NAMES.join(",")).envs(settings.iter().copied());
         command.arg("doctor").args(args);
         let run = tokio::task::spawn_blocking(move || command.output());

@@ -7,6 +7,7 @@
 mod advice;
 mod commands;
 mod doctor;
+mod environment;
 mod manual;
 #[cfg(target_os = "linux")]
 mod pipes;

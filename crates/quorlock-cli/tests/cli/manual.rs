@@ -9,6 +9,8 @@ use std::process::{Command, Stdio};
 use quorlock_testkit::{manual_page, skip};
 use tokio::net::TcpSocket;
 
+use crate::environment::isolated;
+
 /// The pages with `console` blocks, in the order in which they build on each other.
 fn tutorial() -> String {
     ["getting-started.md", "cron-jobs.md", "deployment.md"].map(manual_page).concat()
@@ -81,8 +83,9 @@ fn reserve_port() -> TcpSocket {
 
 #[test]
 fn the_tutorial_commands_print_the_documented_output() {
-    if Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().is_err() {
-        skip("the tutorial needs redis-server to be installed");
+    let is_missing = |program| isolated(program).arg("--version").output().is_err();
+    if is_missing("redis-server") || is_missing("redis-cli") {
+        skip("the tutorial needs redis-server and redis-cli to be installed");
         return;
     }
     let sockets = PORTS.map(|_| reserve_port());
@@ -111,15 +114,11 @@ fn the_tutorial_commands_print_the_documented_output() {
     for step in &steps {
         script += &format!("echo '{SEPARATOR}'\n{}\n", step.command);
     }
-    let binary = std::path::Path::new(env!("CARGO_BIN_EXE_quorlock")).parent().unwrap();
-    let path = format!("{}:{}", binary.display(), std::env::var("PATH").unwrap());
-    let output = Command::new("bash")
+    let output = isolated("bash")
         .args(["-c", &script])
         .current_dir(&directory)
-        .env("PATH", path)
         .env("TZ", "UTC")
         .env("HOME", directory.path())
-        .env_remove("XDG_CONFIG_HOME")
         .stdin(Stdio::null())
         .output()
         .unwrap();

@@ -7,6 +7,7 @@ use quorlock_testkit::{Backend, Cluster};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+use crate::environment::isolated;
 use crate::support::{AS_PID_1, Started, is_supported, text, until};
 use crate::tls_proxy::TlsProxy;
 
@@ -57,11 +58,11 @@ impl Host {
     }
 
     fn bash(&self, script: &str) -> Command {
-        let mut command = Command::new("bash");
+        let mut command = isolated("bash");
         command.args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&self.directory);
         let names = self.nodes.urls().join("/0,").replace("redis://", "") + "/0";
         command.env("QUORLOCK_NODES", self.urls.join(",")).env("QUORLOCK_NODE_NAMES", names);
-        command.env("QUORLOCK", env!("CARGO_BIN_EXE_quorlock")).env("HOME", self.directory.path());
+        command.env("QUORLOCK", env!("CARGO_BIN_EXE_quorlock"));
         command.env("QUORLOCK_TTL", "60s").env("QUORLOCK_TIME_LIMIT", "5s");
         command
     }

@@ -13,6 +13,8 @@ use quorlock_testkit::{Backend, Cluster, poll, skip};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::runtime::{Builder, Runtime};
 
+use crate::environment::{cli, isolated};
+
 /// The timeout for every wait. No process in these tests should run this long.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The default value of `max_ttl`.
@@ -122,7 +124,7 @@ impl Nodes {
 
     /// Returns a command that runs `quorlock ARGS` without standard input.
     pub(crate) fn quorlock<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quorlock"));
+        let mut command = cli();
         command.args(args).env("QUORLOCK_NODES", self.urls()).stdin(Stdio::null());
         command
     }
@@ -135,7 +137,7 @@ impl Nodes {
 
     /// Returns a command that runs `script` in a shell, with the binary's path in `$QUORLOCK`.
     pub(crate) fn shell(&self, script: &str) -> Command {
-        let mut command = Command::new("sh");
+        let mut command = isolated("sh");
         command.args(["-c", script]).env("QUORLOCK", env!("CARGO_BIN_EXE_quorlock"));
         command.env("QUORLOCK_NODES", self.urls());
         command
@@ -220,11 +222,18 @@ impl Nodes {
     }
 }
 
+/// Returns the option with which `env` resets all signal actions. Only coreutils 8.31 and later
+/// have it.
+pub(crate) fn reset_signals() -> Option<&'static str> {
+    let option = "--default-signal";
+    isolated("env").args([option, "true"]).output().unwrap().status.success().then_some(option)
+}
+
 /// Wraps `command` so that it starts with no signals ignored. If a shell runs the tests in the
 /// background, they inherit an ignored SIGINT, which `quorlock run` would preserve.
 pub(crate) fn with_default_signals(command: &Command) -> Command {
-    let mut env = Command::new("env");
-    env.arg("--default-signal").arg(command.get_program()).args(command.get_args());
+    let mut env = isolated("env");
+    env.args(reset_signals()).arg(command.get_program()).args(command.get_args());
     env.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
     env.stdin(Stdio::null());
     env
@@ -372,7 +381,7 @@ pub(crate) const AS_PID_1: &str = "unshare --pid --kill-child --mount-proc";
 /// Returns whether a shell command that needs root or an optional tool succeeds here. If it does
 /// not, reports that the test is skipped.
 pub(crate) fn is_supported(probe: &str) -> bool {
-    let output = Command::new("sh").args(["-c", probe]).output().unwrap();
+    let output = isolated("sh").args(["-c", probe]).output().unwrap();
     if !output.status.success() {
         skip(format!("`{probe}` fails here: {}", text(&output)));
     }

@@ -7,6 +7,7 @@ use std::process::Command;
 use quorlock_testkit::{manual_page, skip};
 
 use super::server::{APP_KEYS, Server, finding, installed, query, quorlock, report, text};
+use crate::environment::isolated;
 
 const TLS_NODES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/tls-nodes");
 
@@ -27,8 +28,8 @@ fn follow(heading: &str, server: &Server) -> Option<()> {
         skip("neither redis-cli nor valkey-cli is installed");
         return None;
     };
-    let script = block.replace("redis-cli", &format!("{} -p {}", client.display(), server.port));
-    let output = Command::new("sh").args(["-ec", &script]).current_dir(server.path()).output();
+    let script = block.replace("redis-cli", &format!("{client:?} -p {}", server.port));
+    let output = isolated("sh").args(["-ec", &script]).current_dir(server.path()).output();
     let output = output.unwrap();
     assert!(output.status.success() && !text(&output).contains("ERR"), "{}", text(&output));
     Some(())
@@ -140,8 +141,8 @@ fn the_commands_that_change_a_password_work_in_a_shell() {
     fs::write(server.path().join("new.password"), "new\n").unwrap();
     let mut accepted = Vec::new();
     for step in manual_page("servers.md").split('`').filter(|it| it.contains("cat new.password")) {
-        let step = step.replace("redis-cli", &format!("{} -p {}", client.display(), server.port));
-        Command::new("sh").args(["-c", &step]).current_dir(server.path()).output().unwrap();
+        let step = step.replace("redis-cli", &format!("{client:?} -p {}", server.port));
+        isolated("sh").args(["-c", &step]).current_dir(server.path()).output().unwrap();
         accepted
             .push(["old", "new"].map(|it| server.query::<()>(&["AUTH", "quorlock", it]).is_ok()));
     }

@@ -10,6 +10,7 @@ use quorlock_testkit::manual_page;
 use tempfile::TempDir;
 
 use super::server::{Server, quorlock, text, wait_until};
+use crate::environment::isolated;
 
 /// Logs its run ID, and an overlap with another instance of the job.
 const JOB: &str =
@@ -22,7 +23,6 @@ fn cli(urls: &str, args: &[&str]) -> Command {
         ("QUORLOCK_MAX_TTL", "3s"),
         ("QUORLOCK_TIME_LIMIT", "1s"),
     ]);
-    command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
     command
 }
 
@@ -105,7 +105,7 @@ fn copy_records_and_delete_the_old_list(servers: &[Server; 3]) {
     for (host, server) in ["redis-a", "redis-b", "redis-c"].iter().zip(servers) {
         script = script.replace(&format!("{host}:6379"), &format!("127.0.0.1:{}", port(server)));
     }
-    let output = Command::new("sh").args(["-c", &script]).output().expect("the shell should start");
+    let output = isolated("sh").args(["-c", &script]).output().expect("the shell should start");
     assert!(output.status.success(), "{}", text(&output));
 }
 

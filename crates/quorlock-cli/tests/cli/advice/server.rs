@@ -5,15 +5,16 @@
 //! they cannot show the effect of a saved setting after a restart.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use quorlock_testkit::{poll, skip};
+use quorlock_testkit::{free_loopback, poll, skip};
 use redis::{FromRedisValue, RedisResult};
 use serde_json::Value;
 use tempfile::TempDir;
+
+use crate::environment::cli;
 
 /// The number of keys that the simulated application stores.
 pub(crate) const APP_KEYS: usize = 50;
@@ -51,7 +52,7 @@ impl Server {
         // Retry, because another process may take the port before the server binds it. A cluster
         // member also needs its bus port, which is 10,000 higher.
         for _ in 0..20 {
-            server.port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+            server.port = free_loopback().unwrap().port();
             let (port, directory) = (server.port, server.path().display());
             let base = format!("port {port}\nbind 127.0.0.1\ndir {directory}\n");
             let config = format!("{base}repl-diskless-sync-delay 0\n{config}\n");
@@ -167,8 +168,8 @@ pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 
 /// Returns a command that runs `quorlock` with `args`, and with `url` as its only node.
 pub(crate) fn quorlock(url: &str, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quorlock"));
-    command.env_clear().env("QUORLOCK_NODES", url).args(args).stdin(Stdio::null());
+    let mut command = cli();
+    command.env("QUORLOCK_NODES", url).args(args).stdin(Stdio::null());
     command
 }
 

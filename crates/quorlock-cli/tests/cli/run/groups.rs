@@ -6,8 +6,10 @@ use quorlock_testkit::group::{Failover, Group, GroupBuilder, PREFIX};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
+use crate::environment::cli;
+
 async fn quorlock(url: String, args: &'static str) -> Output {
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorlock"));
+    let mut command = cli();
     command.args(args.split(' ')).stdin(Stdio::null());
     command.env("QUORLOCK_NODES", url).env("QUORLOCK_PREFIX", PREFIX);
     command
@@ -70,7 +72,7 @@ async fn a_plain_job_waits_for_the_quarantine_of_a_group_unless_told_otherwise()
         .map(|(url, password)| (url.to_owned(), password.to_owned()))
         .unwrap();
     let run = async |args: &str| {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorlock"));
+        let mut command = cli();
         command.args(args.split(' ')).env("QUORLOCK_NODES", &url);
         // This quarantine outlasts the default timeout for the nodes.
         command.env("QUORLOCK_SENTINEL_PASSWORD", &password).env("QUORLOCK_MAX_TTL", "22s");

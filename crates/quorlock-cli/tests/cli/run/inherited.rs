@@ -43,8 +43,9 @@ fn run_works_if_the_caller_blocked_sigchld() {
 
 #[test]
 fn a_pipe_reaches_eof_when_the_command_closes_it() {
-    // `cat` must exit while the command is still running.
-    let script = "{ \"$QUORLOCK\" run pipe -- sh -c 'echo x; exec >&-; sleep 1; echo end >&2'; } | { cat; echo pipe >&2; }";
+    // `cat` must exit while the command is still running. Without `exec`, bash would keep the pipe
+    // open in its subshell.
+    let script = "{ exec \"$QUORLOCK\" run pipe -- sh -c 'echo x; exec >&-; sleep 1; echo end >&2'; } | { cat; echo pipe >&2; }";
     let output = Nodes::shared().shell(script).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "pipe\nend\n");
 }

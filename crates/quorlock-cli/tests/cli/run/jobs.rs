@@ -43,7 +43,7 @@ fn the_table_fits_eighty_columns_and_colors_only_failures() {
     nodes.add_history(&"a-long-name-".repeat(9), &[failed]);
     let table = |line: &str, variable: &str| {
         let mut command = nodes.quorlock(line.split(' '));
-        command.env_remove("NO_COLOR").env("COLUMNS", "80").env(variable, "1");
+        command.env("COLUMNS", "80").env(variable, "1");
         String::from_utf8(command.output().unwrap().stdout).unwrap()
     };
     let plain = table("jobs", "UNUSED");

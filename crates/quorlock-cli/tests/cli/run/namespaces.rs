@@ -41,8 +41,6 @@ fn with_hidepid(mode: &str, outer: &str, script: &str) -> Option<String> {
          {sandbox} \"$QUORLOCK\" run {outer} -- sh -c \"$SCRIPT\""
     ));
     run.current_dir(&directory).env("HOME", directory.path()).env("SCRIPT", script);
-    // The user may have no access to the caller's configuration either, which would cause a warning.
-    run.env_remove("XDG_CONFIG_HOME");
     Some(text(&run.output().unwrap()))
 }
 

@@ -16,6 +16,7 @@ use quorlock_testkit::manual_page;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use crate::environment::cli;
 use crate::support::Started;
 
 /// The default TTL, which is also the shortest `max_ttl` that allows it.
@@ -29,7 +30,7 @@ const GUARDS: [&str; 3] = ["guard-0", "guard-1", "guard-2"];
 const JOBS: u32 = 6;
 
 fn quorlock(group: &Group, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quorlock"));
+    let mut command = cli();
     command.args(args).stdin(Stdio::null()).env("QUORLOCK_NODES", group.url());
     command.env("QUORLOCK_PREFIX", PREFIX).env("QUORLOCK_MAX_TTL", "10s");
     command

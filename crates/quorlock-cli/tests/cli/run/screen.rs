@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use nix::pty::{Winsize, openpty};
 use rustix::termios::tcgetpgrp;
 
-use crate::support::{try_until, until};
+use crate::environment::isolated;
+use crate::support::{reset_signals, try_until, until};
 
 pub(crate) struct Screen {
     program: Child,
@@ -25,9 +26,9 @@ impl Screen {
         let size = Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 };
         let terminal = openpty(&size, None).unwrap();
         let side = || terminal.slave.try_clone().unwrap();
-        let mut command = Command::new("setsid");
+        let mut command = isolated("setsid");
         // Reset signal actions, because SIGINT is ignored when these tests run in the background.
-        command.args(["--ctty", "env", "--default-signal"]).args(program);
+        command.args(["--ctty", "env"]).args(reset_signals()).args(program);
         command.stdin(side()).stdout(side()).stderr(side());
         let program = set(command.env("TERM", "xterm")).spawn().unwrap();
         let shown = Arc::default();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorlock_testkit::skip;
 use rustix::process::Signal;
 
+use crate::environment::isolated;
 use crate::support::{DETACH, Nodes, Process, Started, until, with_default_signals};
 
 /// A script that prints each signal it receives and exits on SIGUSR2. It avoids SIGINT, which may
@@ -61,7 +62,7 @@ fn run_reaps_orphans_as_pid_1() {
         return;
     }
     let run = Nodes::shared().script("container", "echo ready; exec sleep 30");
-    let mut unshare = Command::new("unshare");
+    let mut unshare = isolated("unshare");
     unshare.args(container).arg(run.get_program()).args(run.get_args());
     let run = Started::new(unshare.env("QUORLOCK_NODES", Nodes::shared().urls()));
     assert_eq!(run.line(), "ready");

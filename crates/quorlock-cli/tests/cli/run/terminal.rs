@@ -32,7 +32,7 @@ fn assert_same_output(programs: &[&str], steps: &[Step]) {
     let lines: String = (0..200).map(|number| format!("line {number}\n")).collect();
     std::fs::write(directory.path().join("lines"), lines).unwrap();
     let name = directory.path().file_name().unwrap().to_str().unwrap();
-    let run = format!("{} run --ttl 3s {name} --", env!("CARGO_BIN_EXE_quorlock"));
+    let run = format!("quorlock run --ttl 3s {name} --");
     assert_eq!(shown("", directory.path(), steps), shown(&run, directory.path(), steps));
 }
 
