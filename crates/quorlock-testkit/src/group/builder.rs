@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use socket2::{Domain, Socket, Type};
 
-use super::config::{Addresses, Settings, slot};
+use super::config::{Addresses, Settings, cluster_bus_setting, parse_version, slot};
 use super::network::Network;
 use super::runner::Machines;
 use super::state::{check_link, until};
@@ -143,9 +143,12 @@ impl GroupBuilder {
     ///   `QUORLOCK_BACKEND` is `embedded`.
     /// - [`Error::NotReady`], [`Error::Engine`] or [`Error::Io`] if a member fails to start.
     /// - [`Error::Unsettled`] if the members do not find each other.
-    pub async fn start(self) -> Result<Group, Error> {
+    pub async fn start(mut self) -> Result<Group, Error> {
         self.validate().map_err(Error::InvalidGroup)?;
-        let machines = self.find_machines().await?;
+        let (machines, version) = self.find_machines().await?;
+        if self.settings.topology == Topology::Cluster {
+            self.settings.extra_lines.insert(0, cluster_bus_setting(&version).to_owned());
+        }
         open_files::raise_limit();
         let network = self.is_proxied.then(|| self.network(&machines));
         let allocated = (0..self.size()).map(|it| self.allocate(it, &machines, network.as_ref()));
@@ -201,7 +204,8 @@ impl GroupBuilder {
         Err(problem.to_owned())
     }
 
-    async fn find_machines(&self) -> Result<Machines, Error> {
+    /// Finds out where the members can run, and also returns the version of their server.
+    async fn find_machines(&self) -> Result<(Machines, String), Error> {
         let unavailable = |reason: &str| Err(self.backend.unavailable(reason));
         if self.backend == Backend::Embedded || selection::requested()? == Some(Backend::Embedded) {
             return unavailable("a group needs real servers, but the embedded backend is selected");
@@ -214,10 +218,10 @@ impl GroupBuilder {
             Backend::Containers => self.containers().await?,
             _ => processes().await?,
         };
-        if major_version(&version).is_some_and(|major| major < MIN_VERSION) {
+        if parse_version(&version).is_some_and(|(major, _)| major < MIN_VERSION) {
             return unavailable("the test kit's groups need Redis 7.0 or later");
         }
-        Ok(machines)
+        Ok((machines, version))
     }
 
     /// Creates the network for the containers, and also returns the version of their server.
@@ -360,11 +364,6 @@ fn reserve_port(ip: IpAddr) -> io::Result<(SocketAddr, Socket)> {
     Ok((socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?, socket))
 }
 
-/// Parses the output of `redis-server --version`.
-fn major_version(output: &str) -> Option<u32> {
-    output.split_once(" v=")?.1.split('.').next()?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -380,8 +379,16 @@ mod tests {
     }
 
     #[test]
-    fn the_major_version_is_found_for_redis_and_valkey() {
-        assert_eq!(major_version("Redis server v=6.2.6 sha=00000000:0 bits=64"), Some(6));
-        assert_eq!(major_version("Valkey server v=10.1.0 sha=00000000:0"), Some(10));
+    fn only_redis_8_12_and_later_get_the_setting_for_the_cluster_bus() {
+        for (output, version, is_needed) in [
+            ("Redis server v=6.2.6 sha=00000000:0 bits=64", (6, 2), false),
+            ("Redis server v=8.8.0", (8, 8), false),
+            ("Redis server v=8.12.0", (8, 12), true),
+            ("Redis server v=9.0.0", (9, 0), true),
+            ("Valkey server v=10.1.0 sha=00000000:0", (10, 1), false),
+        ] {
+            assert_eq!(parse_version(output), Some(version));
+            assert_eq!(!cluster_bus_setting(output).is_empty(), is_needed, "{output}");
+        }
     }
 }

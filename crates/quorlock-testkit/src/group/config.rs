@@ -213,6 +213,20 @@ pub(super) fn without_discovered_state(configuration: &str) -> String {
     configuration.lines().filter(|line| !is_state(line)).flat_map(|line| [line, "\n"]).collect()
 }
 
+/// Returns the line that lets a server open its cluster bus without TLS, given the output of its
+/// `--version`. Redis 8.12 and later need that line, and other servers may reject it.
+#[doc(hidden)]
+pub fn cluster_bus_setting(version: &str) -> &'static str {
+    let is_protected = version.contains("Redis server") && parse_version(version) >= Some((8, 12));
+    if is_protected { "cluster-bus-port-protected-mode no" } else { "" }
+}
+
+/// Returns the major and minor version in the output of `redis-server --version`.
+pub(super) fn parse_version(output: &str) -> Option<(u32, u32)> {
+    let mut numbers = output.split_once(" v=")?.1.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
 /// Returns the cluster slot of [`PREFIX`].
 pub(super) fn slot() -> u16 {
     redis_protocol::redis_keyslot(PREFIX.as_bytes())

@@ -48,6 +48,7 @@ pub use self::{
     builder::GroupBuilder,
     config::{
         CLUSTER_RIGHTS, Certificates, NAME, PREFIX, SENTINEL_RIGHTS, SENTINEL_USER, Topology,
+        cluster_bus_setting,
     },
     failover::Failover,
     member::Member,

@@ -95,9 +95,9 @@ fn a_primary_and_its_replica_stay_attached() {
 
 #[test]
 fn members_of_a_cluster_are_left_alone() {
-    let config = "cluster-enabled yes\nmaxmemory 100mb\nmaxmemory-policy allkeys-lru";
-    let Some(primary) = Server::start(config) else { return };
-    let replica = Server::start(config).unwrap();
+    let config = "maxmemory 100mb\nmaxmemory-policy allkeys-lru";
+    let Some(primary) = Server::cluster_member(config) else { return };
+    let replica = Server::cluster_member(config).unwrap();
     let slots: Vec<_> = (0..16384).map(|slot| slot.to_string()).collect();
     let add = ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str));
     primary.run(&add.collect::<Vec<_>>());

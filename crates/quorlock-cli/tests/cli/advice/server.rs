@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use quorlock_testkit::group::cluster_bus_setting;
 use quorlock_testkit::{free_loopback, poll, skip};
 use redis::{FromRedisValue, RedisResult};
 use serde_json::Value;
@@ -62,6 +63,12 @@ impl Server {
             }
         }
         panic!("the server did not start: {}", server.log());
+    }
+
+    /// Like [`start`](Self::start), but in cluster mode.
+    pub(crate) fn cluster_member(config: &str) -> Option<Self> {
+        let version = text(&Command::new(program()?).arg("--version").output().unwrap());
+        Self::start(&format!("cluster-enabled yes\n{}\n{config}", cluster_bus_setting(&version)))
     }
 
     /// Starts the process, and returns `true` if it becomes ready to accept connections.
