@@ -10,14 +10,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorlock::Redlock;
+use quorlock::{Guard, Redlock};
 use quorlock_testkit::group::{Group, GroupBuilder, Member, NAME, PREFIX, Topology};
 use quorlock_testkit::manual_page;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::environment::cli;
-use crate::support::Started;
+use crate::support::{Process, Started};
 
 /// The default TTL, which is also the shortest `max_ttl` that allows it.
 const TTL: Duration = Duration::from_secs(10);
@@ -69,8 +69,9 @@ async fn run_jobs(group: &Group, round: u64, directory: &Path) {
         sleep(Duration::from_millis(250) * job).await;
         let (run, name) = (format!("run-{round}"), format!("job-{job}"));
         let script = format!("sleep 0.3; echo ran >>{name}");
-        let mut command =
-            quorlock(group, &["run", "--once", &run, &name, "--", "sh", "-c", &script]);
+        // A failed test stops the nodes, and cannot exit before this process does.
+        let mut command = quorlock(group, &["run", "--wait-for-nodes", "45s", "--once", &run]);
+        command.args([&name, "--", "sh", "-c", &script]);
         command.current_dir(directory);
         let output = spawn_blocking(move || command.output().unwrap()).await.unwrap();
         assert!(output.status.success(), "{name}, {run}: {output:?}");
@@ -79,10 +80,12 @@ async fn run_jobs(group: &Group, round: u64, directory: &Path) {
 }
 
 /// Keeps the handle busy, with attempts on a free lock and on the locks that others hold.
-async fn compete(redlock: &Redlock) -> Infallible {
+async fn compete(redlock: &Redlock, commands: &[Process], guards: &[Guard]) -> Infallible {
     loop {
         for name in COMMANDS.into_iter().chain(GUARDS) {
             let attempt = redlock.try_lock(name).await;
+            assert!(commands.iter().all(|command| command.is_running()), "a command lost its lock");
+            assert!(guards.iter().all(Guard::is_valid), "a guard lost its lock");
             assert!(!matches!(attempt, Ok(Some(_))), "`{name}` was acquired while it was held");
             drop(redlock.try_lock("free").await);
             sleep(Duration::from_millis(50)).await;
@@ -140,9 +143,10 @@ async fn planned_failovers_cost_no_work(group: GroupBuilder) {
             }
         }
     };
+    let commands: Vec<_> = commands.iter().map(|run| run.process().child().child()).collect();
     tokio::select! {
         () = script => {}
-        never = compete(&redlock) => match never {},
+        never = compete(&redlock, &commands, &guards) => match never {},
     }
 }
 

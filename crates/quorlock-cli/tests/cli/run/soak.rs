@@ -51,6 +51,8 @@ fn used_memory(nodes: &Nodes) -> Vec<u64> {
     nodes.send_to_first(5, &["SCRIPT", "FLUSH", "SYNC"]);
     // This frees the latency histograms, which take 24 kB for each command that was ever used.
     nodes.send_to_first(5, &["CONFIG", "RESETSTAT"]);
+    // On a busy machine, ordinary commands are slow enough to be logged.
+    nodes.send_to_first(5, &["SLOWLOG", "RESET"]);
     let samples = (0..5).map(|_| nodes.info("used_memory"));
     let lowest = |a: Vec<u64>, b: Vec<u64>| a.into_iter().zip(b).map(|(a, b)| a.min(b)).collect();
     samples.reduce(lowest).expect("there are samples")
