@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use quorlock_testkit::{scaled, skip};
+use quorlock_testkit::{Backend, scaled, skip};
 
 /// The number of bytes that buffers may retain from the largest burst while the client is idle.
 const BUFFER_BYTES: f64 = 1.2e6;
@@ -30,7 +30,10 @@ impl Figures {
 
     /// Runs a scenario and parses its figures.
     fn run(scenario: &str, options: &[&str]) -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let backend = runtime.expect("the runtime should start").block_on(Backend::for_own_tests());
         let output = Command::new(env!("CARGO_BIN_EXE_quorlock-footprint"))
+            .env("QUORLOCK_BACKEND", backend.expect("the backend should work").to_string())
             .arg(scenario)
             .args(options)
             .output()

@@ -28,6 +28,17 @@ impl Backend {
         CHOSEN.get_or_try_init(choosing).await.copied()
     }
 
+    /// Like [`from_env`](Self::from_env), but does not try containers if the variable is unset or
+    /// empty. Most of quorlock's own tests use this, because containers are slow to start.
+    #[doc(hidden)]
+    pub async fn for_own_tests() -> Result<Self, Error> {
+        static CHOSEN: OnceCell<Backend> = OnceCell::const_new();
+        if std::env::var_os(VARIABLE).is_some_and(|value| !value.is_empty()) {
+            return Self::from_env().await;
+        }
+        CHOSEN.get_or_try_init(|| first_working(&[Self::Processes, Self::Embedded])).await.copied()
+    }
+
     /// Like [`from_env`](Self::from_env), but takes the value as an argument, for example from a
     /// command-line option.
     ///
@@ -35,7 +46,7 @@ impl Backend {
     ///
     /// Returns the same errors as [`from_env`](Self::from_env).
     pub async fn named(name: &str) -> Result<Self, Error> {
-        let Some(backend) = Self::parse(name)? else { return most_realistic().await };
+        let Some(backend) = Self::parse(name)? else { return first_working(&Self::ALL).await };
         backend.check_installed().await?;
         eprintln!("quorlock-testkit: {backend}, as requested");
         Ok(backend)
@@ -84,9 +95,9 @@ pub(crate) fn requested() -> Result<Option<Backend>, Error> {
     Backend::parse(&std::env::var(VARIABLE).unwrap_or_default())
 }
 
-async fn most_realistic() -> Result<Backend, Error> {
+async fn first_working(candidates: &[Backend]) -> Result<Backend, Error> {
     let mut skipped = Vec::new();
-    for backend in Backend::ALL {
+    for &backend in candidates {
         match backend.check().await {
             Ok(()) if skipped.is_empty() => {
                 eprintln!("quorlock-testkit: {backend}");

@@ -9,13 +9,13 @@ use quorlock_testkit::Cluster;
 use quorlock_testkit::scaled;
 
 use crate::support::{
-    BOUND, Events, MINUTE, TTL, assert_no_residue, builder_for, cluster, eventually, gray_code,
-    has, holders, node_name, occupy, owners, patient, pattern, pipes,
+    BOUND, Events, MINUTE, TTL, assert_no_residue, builder_for, cluster, eventually, five_hosts,
+    gray_code, has, holders, node_name, occupy, owners, patient, pattern, pipes,
 };
 
 /// Returns five nodes, a handle for them, and the handle's events.
 async fn setup() -> (Cluster, Redlock, Events) {
-    let (cluster, events) = (cluster(5).await, Events::default());
+    let (cluster, events) = (five_hosts().await, Events::default());
     let redlock = patient(&cluster)
         .without_quarantine()
         .observer(events.clone())
@@ -207,7 +207,7 @@ async fn g1_two_clients_take_turns_on_an_even_number_of_nodes() {
 
 #[tokio::test]
 async fn a_single_node_is_its_own_quorum() {
-    let (cluster, events) = (cluster(5).await, Events::default());
+    let (cluster, events) = (five_hosts().await, Events::default());
     let urls = cluster.urls().into_iter().take(1);
     let redlock = builder_for(urls).without_quarantine().time_limit(BOUND).observer(events.clone());
     let redlock = redlock.build().unwrap();
@@ -261,7 +261,7 @@ async fn g4_keys_from_a_failed_attempt_do_not_block_the_next_attempt() {
 
 #[tokio::test]
 async fn the_prefix_is_part_of_the_key() {
-    let cluster = cluster(5).await;
+    let cluster = five_hosts().await;
     let plain = patient(&cluster).build().unwrap();
     let shop = patient(&cluster).prefix("shop/").build().unwrap();
     shop.bootstrap().await.unwrap();

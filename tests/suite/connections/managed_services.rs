@@ -15,7 +15,8 @@ use redis::Script;
 
 use crate::support::intermediaries::{Forwarder, intercept_last};
 use crate::support::{
-    BOUND, Events, MAX_TTL, MINUTE, assert_no_residue, builder_via, eventually, plaintext_cluster,
+    BOUND, Events, MAX_TTL, MINUTE, assert_no_residue, builder_via, cluster_builder, eventually,
+    plaintext_cluster,
 };
 
 fn handle_via(cluster: &Cluster, urls: Vec<String>) -> Redlock {
@@ -233,7 +234,7 @@ async fn a_port_that_accepts_and_hangs_up_is_reported_as_a_server_that_may_be_do
 #[tokio::test]
 async fn a_port_that_accepts_and_hangs_up_does_not_count_as_a_connection() {
     let (cluster, events) =
-        (Cluster::builder(1).proxied().start().await.unwrap(), Events::default());
+        (cluster_builder(1).await.proxied().start().await.unwrap(), Events::default());
     // Without the quarantine or a password, the shortest handshake needs no command.
     let builder = crate::support::patient(&cluster).without_quarantine().observer(events.clone());
     let redlock = builder.build().unwrap();

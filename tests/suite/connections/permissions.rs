@@ -11,8 +11,8 @@ use quorlock::{Error, Event, NodeErrorKind, Redlock};
 use quorlock_testkit::{Backend, Cluster, USER, manual_page, rights, skip};
 
 use crate::support::{
-    BOUND, Events, MINUTE, TTL, cluster, delete, eventually, node_name, occupy, owners, patient,
-    plaintext_cluster, proxied,
+    BOUND, Events, MINUTE, TTL, cluster, cluster_builder, delete, eventually, node_name, occupy,
+    owners, patient, plaintext_cluster, proxied,
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
@@ -94,7 +94,7 @@ async fn each_missing_permission_breaks_exactly_the_documented_features() {
 /// Servers are reused, so a permission that a restart removed would be missing in a later test.
 #[tokio::test]
 async fn a_restarted_node_keeps_the_permissions_of_the_restricted_user() {
-    let cluster = Cluster::builder(1).least_rights().unpooled().start().await.unwrap();
+    let cluster = cluster_builder(1).await.least_rights().unpooled().start().await.unwrap();
     let Some(cluster) = if_acl_supported(cluster) else { return };
     let node = cluster.node(0);
     // Older servers list the rules in a different order after each start.

@@ -12,8 +12,8 @@ use quorlock_testkit::{Fault, scaled};
 use tokio::time::Instant;
 
 use crate::support::{
-    BOUND, MINUTE, TTL, assert_no_residue, builder_for, cluster, connected, eventually, pipes,
-    proxied, redlock,
+    BOUND, MINUTE, TTL, assert_no_residue, builder_for, cluster, connected, eventually, five_hosts,
+    five_proxied_hosts, pipes, redlock,
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
@@ -117,7 +117,7 @@ async fn g3_every_operation_takes_as_long_as_the_third_fastest_of_five_nodes() {
 /// hang.
 #[tokio::test]
 async fn g3_no_operation_waits_for_a_frozen_node() {
-    let cluster = proxied(5).await;
+    let cluster = five_proxied_hosts().await;
     let builder = builder_for(cluster.urls()).ttl(6 * FOREVER).time_limit(FOREVER);
     let (redlock, _) = connected(builder, 5).await;
     let quiet = || [0, 3].iter().all(|i| cluster.proxy(*i).unanswered() == 0);
@@ -356,7 +356,7 @@ async fn g8_nodes_that_were_not_waited_for_are_not_blamed() {
 
 #[tokio::test]
 async fn a_frozen_majority_is_reported_and_locks_work_after_it_resumes() {
-    let cluster = cluster(5).await;
+    let cluster = five_hosts().await;
     let redlock = redlock(&cluster);
     drop(redlock.lock("a").await.unwrap());
     for i in 0..3 {

@@ -2,8 +2,8 @@
 //! lock. A client that resumes must never interfere with the next holder.
 
 use crate::support::{
-    BOUND, MAX_TTL, TTL, builder_via, cluster, eventually, holders, plaintext_cluster, proxied,
-    pttls, redlock,
+    BOUND, MAX_TTL, TTL, builder_via, eventually, five_hosts, five_proxied_hosts, holders,
+    plaintext_cluster, pttls, redlock,
 };
 use futures::future::join_all;
 use nix::sys::signal::{Signal, kill};
@@ -25,7 +25,7 @@ const TOO_LATE: &str = "error a quorum granted `report` too late";
 
 #[tokio::test]
 async fn g1_a_lock_held_in_one_process_is_denied_in_another_until_it_is_released() {
-    let cluster = cluster(5).await;
+    let cluster = five_hosts().await;
     let urls = cluster.urls();
     let mut contender = start("acquire", &urls, &[]);
     contender.expect("ready").await;
@@ -49,7 +49,7 @@ async fn g1_a_lock_held_in_one_process_is_denied_in_another_until_it_is_released
 #[tokio::test]
 async fn g1_three_competing_processes_never_hold_the_lock_at_the_same_time() {
     const ROUNDS: usize = 40;
-    let cluster = cluster(5).await;
+    let cluster = five_hosts().await;
     let name = format!("inside-{}", std::process::id());
     let inside = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     fs::remove_file(&inside).ok();
@@ -72,7 +72,7 @@ async fn g1_a_client_stalled_past_its_deadline_while_acquiring_never_gets_a_guar
     // The drift factor takes four fifths off the TTL. The keys therefore outlive the deadline, and
     // the grants are still valid from the nodes' point of view.
     const VALIDITY: Duration = Duration::from_secs(2);
-    let cluster = proxied(5).await;
+    let cluster = five_proxied_hosts().await;
     let limits = [("--ttl", "10000"), ("--drift-factor", "0.8"), ("--time-limit", "60000")];
     let mut client = start("acquire", &cluster.urls(), &limits);
     client.expect("ready").await;
@@ -100,7 +100,7 @@ async fn g1_a_client_stalled_past_its_deadline_while_acquiring_never_gets_a_guar
 
 #[tokio::test]
 async fn g5_a_holder_stalled_beyond_its_ttl_is_notified_as_soon_as_it_resumes() {
-    let cluster = cluster(5).await;
+    let cluster = five_hosts().await;
     let mut holder = start("hold", &cluster.urls(), &[("--ttl", "1000")]);
     holder.expect("acquired").await;
     holder.stall();
@@ -181,7 +181,7 @@ fn build_fake_clock(directory: &Path) -> Option<PathBuf> {
 
 #[tokio::test]
 async fn g6_a_delayed_extension_from_a_stalled_holder_does_not_revive_the_lock() {
-    let cluster = proxied(5).await;
+    let cluster = five_proxied_hosts().await;
     let limits = [("--time-limit", "60000")];
     let mut holder = start("hold", &cluster.urls(), &limits);
     holder.expect("acquired").await;
@@ -217,7 +217,7 @@ async fn g6_a_delayed_extension_from_a_stalled_holder_does_not_revive_the_lock()
 
 #[tokio::test]
 async fn g1_the_lock_of_a_killed_process_can_be_taken_after_its_ttl_and_not_before() {
-    let cluster = cluster(5).await;
+    let cluster = five_hosts().await;
     let redlock = redlock(&cluster);
     let mut holder = start("hold", &cluster.urls(), &[("--ttl", "1500")]);
     holder.expect("acquired").await;
@@ -379,7 +379,7 @@ impl OtherProcess {
 
 #[tokio::test]
 async fn a_forked_child_can_neither_release_nor_acquire_the_lock_of_its_parent() {
-    let cluster = cluster(5).await;
+    let cluster = five_hosts().await;
     let options = [("--resource", "report"), ("--ttl", "20000")];
     let mut parent = OtherProcess::start("fork", &cluster.urls(), &options);
     parent.expect("acquired").await;

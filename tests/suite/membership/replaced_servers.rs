@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 
 use crate::support::intermediaries::Forwarder;
 use crate::support::{
-    Events, MAX_TTL, MINUTE, builder_for, eventually, holders, pipes, plaintext_cluster,
+    Events, MAX_TTL, MINUTE, builder_for, cluster_builder, eventually, holders, pipes,
+    plaintext_cluster,
 };
 
 const NODES: usize = 5;
@@ -44,7 +45,7 @@ async fn contend(redlock: Redlock, inside: Arc<AtomicUsize>, is_running: Arc<Ato
 #[tokio::test]
 async fn a_held_lock_survives_replacing_every_server_under_load() {
     let old = plaintext_cluster(NODES).await;
-    let new = Cluster::builder(NODES).least_rights_in_plain().start().await.unwrap();
+    let new = cluster_builder(NODES).await.least_rights_in_plain().start().await.unwrap();
     let names = futures::future::join_all(
         old.nodes().iter().map(|node| Forwarder::from("127.0.0.1:0", node.addr())),
     )

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use quorlock::{Builder, Event, NodeStatus, Observer, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
-use quorlock_testkit::{Cluster, ClusterBuilder, Tls, poll};
+use quorlock_testkit::{Backend, Cluster, ClusterBuilder, Tls, poll};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 /// The `max_ttl` of the test handles. It is long because some tests need keys that do not expire
@@ -29,21 +29,37 @@ pub(crate) const BOUND: Duration = Duration::from_secs(20);
 /// repairs such a lock on the nodes that could not vote when it was acquired.
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Returns a builder for `size` nodes, which are not containers unless `QUORLOCK_BACKEND` is set.
+pub(crate) async fn cluster_builder(size: usize) -> ClusterBuilder {
+    let backend = Backend::for_own_tests().await.unwrap_or_else(|error| panic!("{error}"));
+    Cluster::builder(size).backend(backend)
+}
+
+/// Like [`cluster`], but starts five nodes and prefers containers.
+pub(crate) async fn five_hosts() -> Cluster {
+    start_and_bootstrap(Cluster::builder(5).least_rights()).await
+}
+
+/// Like [`five_hosts`], but puts a proxy in front of each node.
+pub(crate) async fn five_proxied_hosts() -> Cluster {
+    start_and_bootstrap(Cluster::builder(5).least_rights().proxied()).await
+}
+
 /// Starts `size` bootstrapped nodes on the selected backend, without proxies. Clients have only the
 /// ACL permissions that quorlock needs.
 pub(crate) async fn cluster(size: usize) -> Cluster {
-    start_and_bootstrap(Cluster::builder(size).least_rights()).await
+    start_and_bootstrap(cluster_builder(size).await.least_rights()).await
 }
 
 /// Like [`cluster`], but never uses TLS. This is for tests that handle the byte stream themselves.
 pub(crate) async fn plaintext_cluster(size: usize) -> Cluster {
-    start_and_bootstrap(Cluster::builder(size).least_rights_in_plain()).await
+    start_and_bootstrap(cluster_builder(size).await.least_rights_in_plain()).await
 }
 
 /// Starts `size` bootstrapped nodes that require no login. This is for tests that set up
 /// authentication themselves.
 pub(crate) async fn open_cluster(size: usize) -> Cluster {
-    start_and_bootstrap(Cluster::builder(size)).await
+    start_and_bootstrap(cluster_builder(size).await).await
 }
 
 async fn start_and_bootstrap(builder: ClusterBuilder) -> Cluster {
@@ -57,7 +73,9 @@ async fn start_and_bootstrap(builder: ClusterBuilder) -> Cluster {
 
 /// Starts `size` nodes that have just been restarted and have not been bootstrapped.
 pub(crate) async fn new_nodes(size: usize) -> Cluster {
-    let cluster = Cluster::start(size)
+    let cluster = cluster_builder(size)
+        .await
+        .start()
         .await
         .unwrap_or_else(|error| panic!("failed to start the cluster: {error}"));
     futures::future::try_join_all(cluster.nodes().iter().map(quorlock_testkit::Node::bounce))
@@ -68,7 +86,7 @@ pub(crate) async fn new_nodes(size: usize) -> Cluster {
 
 /// Like [`cluster`], but puts a proxy in front of each node.
 pub(crate) async fn proxied(size: usize) -> Cluster {
-    start_and_bootstrap(Cluster::builder(size).least_rights().proxied()).await
+    start_and_bootstrap(cluster_builder(size).await.least_rights().proxied()).await
 }
 
 /// Returns a builder for `urls`. If the tests run over TLS, the builder trusts the nodes'

@@ -61,7 +61,8 @@ impl Nodes {
     fn of(builder: quorlock_testkit::ClusterBuilder, prefix: &str) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let cluster = runtime.block_on(async {
-            let cluster = builder.start().await.unwrap();
+            let backend = Backend::for_own_tests().await.unwrap();
+            let cluster = builder.backend(backend).start().await.unwrap();
             cluster.bootstrap(prefix, MAX_TTL).await.unwrap();
             cluster
         });

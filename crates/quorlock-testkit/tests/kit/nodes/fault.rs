@@ -49,26 +49,25 @@ async fn a_silencing_fault_silences_one_node_until_it_is_healed() -> TestResult 
 
 #[tokio::test]
 async fn a_container_can_be_partitioned_without_a_proxy_or_a_restart() -> TestResult {
-    for backend in backends().await? {
-        let cluster = Cluster::builder(2).backend(backend).start().await?;
-        let fault = Fault::Partition(1);
-        if !fault.available(&cluster) {
-            skip(format!("the {backend} backend needs a proxy for partitions"));
-            continue;
-        }
-        let before = run_id(cluster.node(1)).await?;
-        let mut connection = client(&cluster.urls()[1]).await?;
-        fault.inject(&cluster).await?;
-        fault.inject(&cluster).await?;
-        assert!(!responds(&cluster, 1).await);
-        let ping = redis::Cmd::ping();
-        let pinging = ping.exec_async(&mut connection);
-        assert!(!matches!(tokio::time::timeout(SILENCE, pinging).await, Ok(Ok(()))));
-
-        fault.heal(&cluster).await?;
-        assert!(responds(&cluster, 1).await);
-        assert_eq!(run_id(cluster.node(1)).await?, before);
+    let backend = quorlock_testkit::Backend::from_env().await?;
+    let cluster = Cluster::builder(2).backend(backend).start().await?;
+    let fault = Fault::Partition(1);
+    if !fault.available(&cluster) {
+        skip(format!("the {backend} backend needs a proxy for partitions"));
+        return Ok(());
     }
+    let before = run_id(cluster.node(1)).await?;
+    let mut connection = client(&cluster.urls()[1]).await?;
+    fault.inject(&cluster).await?;
+    fault.inject(&cluster).await?;
+    assert!(!responds(&cluster, 1).await);
+    let ping = redis::Cmd::ping();
+    let pinging = ping.exec_async(&mut connection);
+    assert!(!matches!(tokio::time::timeout(SILENCE, pinging).await, Ok(Ok(()))));
+
+    fault.heal(&cluster).await?;
+    assert!(responds(&cluster, 1).await);
+    assert_eq!(run_id(cluster.node(1)).await?, before);
     Ok(())
 }
 

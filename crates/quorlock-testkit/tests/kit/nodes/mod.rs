@@ -19,8 +19,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait before concluding that a node is not replying.
 const SILENCE: Duration = Duration::from_millis(300);
 
-/// Returns the backend named by `QUORLOCK_BACKEND`, or otherwise all available backends. Prints a
-/// skip message for each unavailable one.
+/// Returns the backend named by `QUORLOCK_BACKEND`, or otherwise all available backends. They include
+/// containers only if the variable is `auto`. Prints a skip message for each unavailable backend.
 async fn backends() -> Result<Vec<Backend>, Error> {
     let named = std::env::var("QUORLOCK_BACKEND").unwrap_or_default();
     if !matches!(named.as_str(), "" | "auto") {
@@ -28,6 +28,9 @@ async fn backends() -> Result<Vec<Backend>, Error> {
     }
     let mut available = Vec::new();
     for backend in Backend::ALL {
+        if backend == Backend::Containers && named.is_empty() {
+            continue;
+        }
         match backend.check().await {
             Ok(()) => available.push(backend),
             Err(error) => skip(error),
