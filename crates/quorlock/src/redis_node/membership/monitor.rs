@@ -134,11 +134,13 @@ impl Monitor {
     /// starts a quarantine.
     async fn keep_record_in_use(&self, connection: &Connection) -> Infallible {
         let checker = self.checker.as_ref().filter(|checker| !checker.address.waives_quarantine);
-        let Some(checker) = checker else { return pending().await };
-        loop {
-            self.node.sleep(TOUCH_INTERVAL).await;
-            drop(connection.pipeline.ask(words(&["GET", &checker.expected.record_key])).await);
+        if let Some(checker) = checker {
+            loop {
+                self.node.sleep(TOUCH_INTERVAL).await;
+                drop(connection.pipeline.ask(words(&["GET", &checker.expected.record_key])).await);
+            }
         }
+        pending().await
     }
 
     /// Keeps asking a group's witnesses while it is in quarantine. Acquires are not sent during
