@@ -8,12 +8,13 @@ use crate::support::{
     occupy, owners, patient, pipes, plaintext_cluster, proxied, redlock_as, set_user,
 };
 use quorlock::{Builder, NodeRelease, Redlock, ReleaseReport};
+use quorlock_testkit::command_proxy::{Action, intercept};
 use quorlock_testkit::{Backend, Cluster, Node, skip};
 use redis::{Value, from_redis_value};
 use std::time::Duration;
 use tokio::time::Instant;
 
-const DELETES: [&str; 2] = ["delex", "delifeq"];
+const DELETES: [&str; 2] = ["delifeq", "delex"];
 const CYCLES: u64 = 20;
 
 /// Returns how many times the nodes have executed `command` in total.
@@ -202,6 +203,17 @@ async fn a_refused_native_command_is_tried_once_and_then_replaced_by_the_script(
             }
         }
     }
+}
+
+/// Valkey 9.2 has both commands, but the manual grants only `DELIFEQ` on Valkey.
+#[tokio::test(start_paused = true)]
+async fn delifeq_is_preferred_if_the_server_also_has_delex() {
+    let (nodes, net, builder) = pipes(1);
+    nodes[0].add_native_delete("delifeq");
+    let has_both = Action::Reply(b"*2\r\n*0\r\n*0\r\n".into()).on("COMMAND INFO");
+    let redlock = builder.connector(intercept(&net, has_both)).build().unwrap();
+    redlock.lock("a").await.unwrap().release().await.unwrap();
+    assert_eq!(count(&nodes[0].log(), "delifeq"), 1);
 }
 
 const ROUNDS: usize = 50;

@@ -105,7 +105,9 @@ pub(crate) enum NativeDelete {
 }
 
 impl NativeDelete {
-    pub(crate) const ALL: [Self; 2] = [Self::Delex, Self::Delifeq];
+    /// The commands in order of preference. Valkey 9.2 has both, but its documented ACL permissions
+    /// include only `DELIFEQ`.
+    pub(crate) const ALL: [Self; 2] = [Self::Delifeq, Self::Delex];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
