@@ -18,7 +18,7 @@ jobs:
         # These are the steps that `.ci/periodic --list` prints.
         step: [ignored-tests, models, mutations, paused-time]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - name: Install Rust
         run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
       - run: .ci/periodic ${{ matrix.step }}
