@@ -85,7 +85,7 @@ async fn run(task: Task) -> Result<(), Box<dyn std::error::Error>> {
     match task {
         Task::List => list(),
         Task::Matrix { html } => {
-            let cells = matrix::run_all().await?;
+            let cells = matrix::run_all(None).await?;
             print!("{}", matrix::table(&cells));
             if let Some(path) = html {
                 std::fs::write(&path, html::page(&cells))?;

@@ -37,11 +37,21 @@ pub struct Cell {
 /// Returns an error if the scenario cannot be run. If the recipe fails under the hazard, the cell's
 /// verdict reports that instead.
 pub async fn run(recipe: &'static RecipeInfo, hazard: &'static Hazard) -> Result<Cell> {
+    run_on(None, recipe, hazard).await
+}
+
+async fn run_on(
+    backend: Option<Backend>,
+    recipe: &'static RecipeInfo,
+    hazard: &'static Hazard,
+) -> Result<Cell> {
     let cell = |verdict, log, backend| Cell { recipe, hazard, verdict, log, backend };
     if let Some(skip_reason) = (hazard.skip_reason)(recipe) {
         return Ok(cell(Verdict::NotApplicable(skip_reason.to_owned()), Vec::new(), None));
     }
-    let stage = Stage::set(recipe, (hazard.needs)(recipe)).await?;
+    let mut needs = (hazard.needs)(recipe);
+    needs.backend = needs.backend.or(backend);
+    let stage = Stage::set(recipe, needs).await?;
     // Single-server clients log their own commands, so only quorlock's nodes need a monitor.
     let logs_own_commands = stage.info.servers != Servers::Five;
     let watched = if logs_own_commands { &[] } else { stage.nodes() };
@@ -63,14 +73,16 @@ pub async fn run(recipe: &'static RecipeInfo, hazard: &'static Hazard) -> Result
 
 /// Runs every scenario, and returns the cells ordered by recipe and then by hazard.
 ///
+/// Scenarios that work on any backend use `backend`, or otherwise `QUORLOCK_BACKEND`.
+///
 /// # Errors
 ///
 /// Returns the first error in that order if any scenario cannot be run.
-pub async fn run_all() -> Result<Vec<Cell>> {
+pub async fn run_all(backend: Option<Backend>) -> Result<Vec<Cell>> {
     let all = RECIPES.iter().flat_map(|info| HAZARDS.iter().map(move |hazard| (info, hazard)));
     let scenarios = all
         .enumerate()
-        .map(|(index, (info, hazard))| async move { (index, run(info, hazard).await) });
+        .map(|(index, (info, hazard))| async move { (index, run_on(backend, info, hazard).await) });
     let concurrency = MAX_CONCURRENT.min(Cluster::concurrency_limit());
     // Use `buffer_unordered` so that a slow scenario does not keep later ones from starting.
     let mut results: Vec<_> = stream::iter(scenarios).buffer_unordered(concurrency).collect().await;

@@ -77,17 +77,12 @@ fn expected_for(hazard: &str, letters: &str, backend: Backend) -> String {
     }
 }
 
-fn backend(cells: &[Cell]) -> Backend {
-    let crash = cells.iter().find(|cell| cell.hazard.name == "crash");
-    crash.and_then(|cell| cell.backend).expect("the crash hazard runs on the first recipe")
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn every_scenario_has_the_expected_verdict() {
-    let cells = matrix::run_all().await.expect("every scenario runs");
+    let backend = Backend::for_own_tests().await.unwrap();
+    let cells = matrix::run_all(Some(backend)).await.expect("every scenario runs");
     println!("{}", matrix::table(&cells));
     assert_eq!(cells.len(), RECIPES.len() * HAZARDS.len());
-    let backend = backend(&cells);
     for (hazard, letters) in EXPECTED {
         assert_eq!(row(&cells, hazard), expected_for(hazard, letters, backend), "{hazard}");
     }

@@ -200,14 +200,17 @@ pub(super) async fn late_write(stage: &Stage) -> Result<Verdict> {
 
 #[cfg(test)]
 mod tests {
+    use quorlock_testkit::Backend;
+
     use super::*;
     use crate::recipe::RECIPES;
-    use crate::stage::LONG_TTL;
+    use crate::stage::{LONG_TTL, Needs};
 
     #[tokio::test]
     async fn a_key_that_expires_early_on_a_slow_host_is_not_reported_as_renewed() {
         let recipe = RECIPES.iter().find(|recipe| recipe.number == 9).unwrap();
-        let stage = Stage::set(recipe, LONG_TTL).await.unwrap();
+        let backend = Some(Backend::for_own_tests().await.unwrap());
+        let stage = Stage::set(recipe, Needs { backend, ..LONG_TTL }).await.unwrap();
         stage.holder("A").await.unwrap().crash();
         stage.advance(stage.ttl() / 2).await.unwrap();
         let verdict = acquire_after_crash(&stage).await.unwrap();
