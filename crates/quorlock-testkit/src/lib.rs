@@ -103,7 +103,6 @@
 //! ```
 //! # #[tokio::main(flavor = "current_thread", start_paused = true)]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! use std::sync::Arc;
 //! use std::time::Duration;
 //!
 //! use quorlock::{LostReason, Redlock};
@@ -112,10 +111,8 @@
 //! let nodes = ["node-0", "node-1", "node-2"].map(EmbeddedNode::pipe);
 //! EmbeddedNode::bootstrap(&nodes, Duration::from_secs(60));
 //! let net = PipeNet::new(nodes.clone());
-//! // `connector` is a hook for tests, so it is hidden from quorlock's documentation.
-//! let redlock = Redlock::builder(nodes.iter().map(EmbeddedNode::url))
-//!     .connector(Arc::new(net.clone()))
-//!     .build()?;
+//! let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url));
+//! let redlock = net.attach(builder).build()?;
 //!
 //! let guard = redlock.lock("invoice:42").await?;
 //!

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
+use quorlock::Builder;
 use quorlock::seam::{Abort, Connector, Server, Wire};
 use tokio::io::DuplexStream;
 
@@ -46,6 +47,11 @@ impl PipeNet {
     pub fn add(&self, host: &str, node: EmbeddedNode) {
         let relay = Relay::new();
         lock(&self.0).insert(host.to_owned(), Host { node, relay });
+    }
+
+    /// Makes the handle that `builder` builds connect through this network instead of TCP.
+    pub fn attach(&self, builder: Builder) -> Builder {
+        builder.connector(Arc::new(self.clone()))
     }
 
     /// Opens a connection to `host`. Must be called inside a tokio runtime.
@@ -122,8 +128,7 @@ impl PipeNet {
     }
 }
 
-/// Lets quorlock connect through this network. Pass the network to `Builder::connector` in tests
-/// that use paused time.
+/// Lets quorlock connect through this network. See [`PipeNet::attach`].
 impl Connector for PipeNet {
     fn connect(
         &self,
