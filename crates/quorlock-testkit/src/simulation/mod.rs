@@ -19,6 +19,7 @@
 //! | Fault kinds and fault injection | `fault`, `nemesis` |
 //! | Holding a lock through an outage | `outage` |
 //! | Holding a lock while every reply is late | `slow_period` |
+//! | Resuming another client's lease | `transfer` |
 //! | Holding thousands of concurrent locks | `burst` |
 //! | The order in which waiters acquire a lock | `fairness`, `episode` |
 //! | How soon waiters acquire a lock under faults | `progress`, `episode` |
@@ -57,6 +58,7 @@ mod run;
 mod shrink;
 mod slow_period;
 mod timeline;
+mod transfer;
 mod worker;
 mod world;
 

@@ -5,8 +5,8 @@
 //! 1. The clients acquire locks while the nemesis injects faults.
 //! 2. All faults end. After a settling period, no key of a surviving client may remain on any node.
 //! 3. Every surviving client must be able to acquire every lock.
-//! 4. In some simulations, one client takes a burst of locks or holds a lock through an outage or
-//!    a slow period.
+//! 4. In some simulations, one client transfers a lock to another, takes a burst of locks, or holds
+//!    a lock through an outage or a slow period.
 //! 5. Every surviving client must close cleanly.
 //!
 //! Within the assumptions, some simulations are followed by episodes that check fairness, progress
@@ -144,6 +144,11 @@ impl Simulation {
         if let Some(client) = self.living().next() {
             let worker =
                 self.worker(client, format!("c{client}"), &handles[client], &Arc::default());
+            if let Some(other) = self.living().nth(1) {
+                let receiver =
+                    self.worker(other, format!("c{other}"), &handles[other], &Arc::default());
+                worker.transfer_to(&receiver).await;
+            }
             worker.take_a_burst_of_locks(&self.world).await;
             worker.hold_through_a_slow_period(&self.world).await;
             worker.hold_through_an_outage(&self.world).await;

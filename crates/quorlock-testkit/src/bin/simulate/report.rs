@@ -21,7 +21,7 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 68] = [
+const COMMON: [&str; 70] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
@@ -88,6 +88,8 @@ const COMMON: [&str; 68] = [
     "resume lost",
     "resume no quorum",
     "resume ok",
+    "resumed by another client",
+    "slow period survived",
     "transfer lost",
     "write accepted",
 ];
