@@ -4,12 +4,14 @@
 //! because waiting would never help. A key with an expiry is treated as another
 //! client's lock.
 
+use futures::future::join_all;
 use quorlock::{Error, Event, NodeErrorKind, Redlock, Resources};
 use quorlock_testkit::Cluster;
+use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    BOUND, Events, MINUTE, TTL, cluster, connected, eventually, has, holders, node_name, patient,
-    proxied,
+    BOUND, Events, MINUTE, MS, TTL, cluster, connected, eventually, has, holders, node_name,
+    patient, pipes, proxied,
 };
 
 /// Nodes 0, 1, and 2.
@@ -181,5 +183,21 @@ async fn a_denied_attempt_costs_one_acquire_and_one_rollback_per_node() {
         for (before, after) in before.into_iter().zip(requests()) {
             assert_eq!(after - before - SETTLE_COMMANDS, 2, "{}", kind.0);
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_queued_calls_report_a_key_without_an_expiry_concurrently() {
+    let redlock = pipes(1).2.build().unwrap();
+    let (name, _) = redlock.connect().await.unwrap().remove(0);
+    let _guard = redlock.lock("a").await.unwrap();
+    let mut calls = Vec::new();
+    for _ in 0..50 {
+        calls.push(tokio::spawn(redlock.lock("a").into_future()));
+        sleep(10 * MS).await;
+    }
+    redlock.raw_command(&name, &["SET", "a", "data"]).await.unwrap();
+    for outcome in timeout(5_000 * MS, join_all(calls)).await.unwrap() {
+        assert!(matches!(outcome, Ok(Err(Error::ForeignKey { .. }))), "{outcome:?}");
     }
 }

@@ -100,6 +100,8 @@ pub(super) async fn wait_and_retry(
             None => {}
         }
         let free = if let AcquireFailure::ForeignKey(_) = failure {
+            // The calls behind this one would otherwise make their attempts one after the other.
+            waiter = None;
             foreign_attempts += 1;
             if foreign_attempts == FOREIGN_KEY_ATTEMPTS {
                 return Err(acquire_error(client, params, failure, Duration::ZERO));
@@ -144,6 +146,9 @@ pub(super) async fn wait_and_retry(
             // The nodes had too little time, so the previous failure says more.
             Err(AcquireFailure::NoQuorum(_)) if time < time_limit => {}
             Err(new) => failure = new,
+        }
+        if time > time_limit && matches!(failure, AcquireFailure::NoQuorum(_)) {
+            pacing.limit.note_no_quorum(now);
         }
         pacing.is_untried = false;
     }

@@ -197,9 +197,14 @@ impl WaitLimit {
 
     /// Returns how much longer the call waits if it keeps missing a quorum.
     pub(crate) fn left_without_quorum(&mut self, now: Instant) -> Duration {
-        let since = *self.failing_since.get_or_insert(now);
+        let since = self.note_no_quorum(now);
         self.left(now)
             .unwrap_or_else(|| NO_QUORUM_LIMIT.saturating_sub(now.saturating_duration_since(since)))
+    }
+
+    /// Records that the call had no quorum at `at`, and returns since when it has had none.
+    pub(crate) fn note_no_quorum(&mut self, at: Instant) -> Instant {
+        *self.failing_since.get_or_insert(at)
     }
 
     fn left(&self, now: Instant) -> Option<Duration> {
