@@ -26,12 +26,45 @@ fn with_slow_callback(delay: Duration) -> (Redlock, Arc<AtomicUsize>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn connection_attempts_share_one_call_of_the_callback_for_up_to_thirty_seconds() {
-    for (delay, expected) in [(3_000, 1), (29_900, 1), (30_100, 2)] {
+async fn connection_attempts_share_one_call_of_the_callback_for_five_seconds() {
+    for (delay, expected) in [(3_000, 1), (4_900, 1), (60_000, 2)] {
         let (redlock, calls) = with_slow_callback(delay * MS);
-        assert!(redlock.lock("a").wait_for(MINUTE).await.unwrap().is_valid());
+        assert!(redlock.lock("a").await.unwrap().is_valid());
         assert_eq!(calls.load(Ordering::SeqCst), expected, "{delay} ms");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_call_of_the_callback_may_take_thirty_seconds() {
+    for (delay, succeeds) in [(29_900, true), (30_100, false)] {
+        let builder = pipes(1).2.credentials(move |_| async move {
+            sleep(delay * MS).await;
+            Ok((String::new(), "token".to_owned()))
+        });
+        let outcome = builder.build().unwrap().lock("a").wait_for(MINUTE).await;
+        assert_eq!(outcome.is_ok(), succeeds, "{delay} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_survives_a_reconnection_whose_first_call_of_the_callback_hangs() {
+    let (_nodes, net, builder) = pipes(1);
+    let calls = AtomicUsize::new(0);
+    let builder = builder.credentials(move |_| {
+        let hangs = calls.fetch_add(1, Ordering::SeqCst) == 1;
+        async move {
+            if hangs {
+                sleep(MINUTE).await;
+            }
+            Ok((String::new(), "token".to_owned()))
+        }
+    });
+    let redlock = builder.ttl(10_000 * MS).build().unwrap();
+    let guard = redlock.lock("a").await.unwrap();
+    sleep(3_000 * MS).await;
+    net.relay("node-0").reset();
+    sleep(MINUTE).await;
+    assert!(guard.is_valid());
 }
 
 #[tokio::test(start_paused = true)]

@@ -166,7 +166,7 @@ async fn a_lock_survives_an_outage_that_follows_a_slow_period() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_stops_is_down_after_a_second_unless_it_has_just_been_slow() {
-    for (healthy_for, expected) in [(25, 4), (35, 1)] {
+    for (healthy_for, expected) in [(2, 4), (5, 1)] {
         let fixture = Fixture::new(1);
         fixture.redlock.connect().await.unwrap();
         fixture.set_round_trip(2_000);
@@ -317,4 +317,46 @@ async fn the_oldest_connection_attempt_continues_while_others_come_and_go() {
     let fixture = Fixture::with(1, |builder| builder.ttl(MINUTE));
     fixture.set_round_trip(6_500);
     assert!(fixture.redlock.lock("a").wait_for(MINUTE).await.unwrap().is_valid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_survives_a_handshake_that_stops_after_a_late_reply() {
+    let fixture = Fixture::new(1);
+    let guard = fixture.redlock.lock("a").await.unwrap();
+    sleep(3_000 * MS).await;
+    fixture.net.partition("node-0");
+    sleep(1_000 * MS).await;
+    fixture.net.repair("node-0");
+    fixture.set_round_trip(2_000);
+    // The replacement logs in after 6.3 s, and its next request is dropped.
+    sleep(2_000 * MS).await;
+    fixture.net.relay("node-0").drop_requests();
+    sleep(1_500 * MS).await;
+    fixture.net.repair("node-0");
+    assert!(survives(&guard, TTL).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_raw_command_fails_when_its_node_is_reported_as_down() {
+    let fixture = Fixture::new(1);
+    let (name, _) = fixture.redlock.connect().await.unwrap().remove(0);
+    fixture.nodes[0].pause();
+    let command = timeout(1_100 * MS, fixture.redlock.raw_command(&name, &["PING"]));
+    let (reply, _) = tokio::join!(command, fixture.time_to_node_down());
+    assert!(reply.unwrap().is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_a_long_attempt_counts_toward_the_ten_seconds_without_a_quorum() {
+    let fixture = Fixture::with(1, |builder| builder.ttl(MINUTE));
+    let guard = fixture.redlock.lock("a").await.unwrap();
+    let call = tokio::spawn(fixture.redlock.lock("a").into_future());
+    fixture.freeze(700 * MS).await;
+    sleep(2_000 * MS).await;
+    // The call hears of the release, but the node stops before the next attempt arrives.
+    fixture.set_round_trip(100);
+    drop(guard);
+    sleep(75 * MS).await;
+    fixture.nodes[0].pause();
+    assert!(timeout(11_000 * MS, call).await.unwrap().unwrap().is_err());
 }

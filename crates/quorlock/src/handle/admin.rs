@@ -224,7 +224,7 @@ impl Redlock {
     /// node is not connected, there is no node with this name, or the handle is closed.
     ///
     /// The request timeout does not apply. However, a node that stops responding is eventually
-    /// disconnected, and the call then fails.
+    /// reported as down, and the call then fails.
     ///
     /// # Cancel safety
     ///

@@ -453,7 +453,8 @@ impl Builder {
     /// already open stay authenticated.
     ///
     /// If the callback fails, the node is reported as down with that error and the connection is
-    /// retried. A slow callback is reported after two seconds, and canceled after thirty.
+    /// retried. A slow call is reported after two seconds, and canceled after thirty. After five
+    /// seconds, a second call may run concurrently with it.
     ///
     /// Concurrent connection attempts to a node share one call. Attempts can be frequent during an
     /// outage, so cache credentials that are expensive to fetch.

@@ -99,7 +99,17 @@ async fn next_attempt_due(
         () = node.sleep_until(retry_at) => {}
         () = node.urgently(|urgency| urgent_attempt_at(urgency, latest)) => {}
     }
-    // A new attempt could not overtake one that is receiving replies.
+    // A new attempt could not overtake one that is receiving replies. However, a lock that is about
+    // to expire cannot wait to learn whether those replies have stopped.
+    tokio::select! {
+        biased;
+        () = replies_stop(node, running) => {}
+        () = node.urgently(|urgency| urgency.critical_at.max(relaxed_at(urgency, latest))) => {}
+    }
+}
+
+/// Resolves when none of the `running` attempts is receiving replies.
+async fn replies_stop(node: &NodeCore, running: &[Arc<Progress>]) {
     while let Some(until) = running.iter().filter_map(|it| it.active_until()).max()
         && node.clock.now() < until
     {
@@ -110,8 +120,12 @@ async fn next_attempt_due(
 /// Returns when an urgent attempt should join the one that started at `latest`.
 fn urgent_attempt_at(urgency: Urgency, latest: Instant) -> Instant {
     let soonest = saturating_add(latest, urgency.interval);
-    let relaxed = saturating_add(latest, urgency.interval * RELAXED_INTERVALS);
-    urgency.critical_at.max(soonest).min(relaxed)
+    urgency.critical_at.max(soonest).min(relaxed_at(urgency, latest))
+}
+
+/// Like [`urgent_attempt_at`], for a node that may merely be slow.
+fn relaxed_at(urgency: Urgency, latest: Instant) -> Instant {
+    saturating_add(latest, urgency.interval * RELAXED_INTERVALS)
 }
 
 /// The attempts in progress, oldest first. Dropping this resets their connections.

@@ -6,8 +6,8 @@
 //! expired even if the node replied in the meantime.
 //!
 //! If a reply arrives after all, the silence was a *false alarm*. A slow node would cause one with
-//! every request, so a connection that has proved to be slow gets a grace period. The grace ends
-//! early if a held lock cannot afford it.
+//! every request, so a connection that has proved to be slow gets a grace period until it replies
+//! promptly again. The grace ends early if a held lock cannot afford it.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,11 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(50);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The extra time that a slow connection gets to reply.
 const GRACE: Duration = Duration::from_secs(3);
-/// How long a false alarm is remembered.
+/// A slow connection has recovered once this many `PING`s in a row get a reply in time.
+const PROMPT_PINGS: u32 = 6;
+/// The pause before each of them.
+const PING_INTERVAL: Duration = Duration::from_millis(500);
+/// Two false alarms within this time make a connection slow.
 const MEMORY: Duration = Duration::from_secs(30);
 
 /// Watches one connection for silences.
@@ -33,7 +37,7 @@ pub(super) struct SilenceDetector<'a> {
     pipeline: &'a NodePipeline,
     /// When the latest false alarm ended.
     false_alarm: Option<Instant>,
-    /// Whether that false alarm was more than a single pause of the server.
+    /// Whether the connection has been slow for more than a single pause, and has not recovered.
     is_slow: bool,
 }
 
@@ -49,9 +53,15 @@ impl<'a> SilenceDetector<'a> {
                 biased;
                 () = self.node.doubted(Doubt::Suspected) => self.ping(),
                 () = self.replies_stop() => {}
+                () = self.recovers(), if self.is_slow => {
+                    self.is_slow = false;
+                    continue;
+                }
             }
-            let has_grace = self.is_slow && self.has_recent_false_alarm();
-            if self.node.suspect_if_stale() || !has_grace || self.stays_quiet_during_grace().await {
+            if self.node.suspect_if_stale()
+                || !self.is_slow
+                || self.stays_quiet_during_grace().await
+            {
                 return self;
             }
             self.false_alarm = Some(self.node.clock.now());
@@ -109,6 +119,17 @@ impl<'a> SilenceDetector<'a> {
             biased;
             is_quiet = self.stays_quiet(GRACE) => is_quiet,
             () = self.node.urgently(|urgency| urgency.critical_at) => self.node.replies() == before,
+        }
+    }
+
+    /// Resolves when a slow connection replies promptly again.
+    async fn recovers(&self) {
+        let mut prompt = 0;
+        while prompt < PROMPT_PINGS {
+            self.node.sleep(PING_INTERVAL).await;
+            let due = saturating_add(self.node.clock.now(), self.timeout());
+            drop(self.pipeline.ask(words(&["PING"])).await);
+            prompt = if self.node.clock.now() < due { prompt + 1 } else { 0 };
         }
     }
 

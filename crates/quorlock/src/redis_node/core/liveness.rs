@@ -85,6 +85,17 @@ impl NodeCore {
         }
     }
 
+    /// Resolves with the reason when the connection is silent or closed.
+    pub(crate) async fn goes_down(&self) -> Failure {
+        loop {
+            let changed = self.link_changed.notified();
+            if let Err(failure) = self.connection() {
+                return failure;
+            }
+            changed.await;
+        }
+    }
+
     /// Resolves when there is this `doubt` about the current connection.
     pub(crate) async fn doubted(&self, doubt: Doubt) {
         loop {

@@ -47,7 +47,11 @@ impl Inquirer {
     /// Sends `command` to a connected node, whatever its eligibility, and returns the reply
     /// [flattened](flatten) into strings.
     pub(crate) async fn raw_command(&self, command: Cmd) -> Result<Vec<String>, Failure> {
-        Ok(flatten(self.ask_any(command).await?))
+        tokio::select! {
+            biased;
+            reply = self.ask_any(command) => reply.map(flatten),
+            failure = self.node.goes_down() => Err(failure),
+        }
     }
 
     /// Returns the reply to `TIME`. Behind a proxy, the command runs in a script that names `key`.

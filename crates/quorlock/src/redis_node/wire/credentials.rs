@@ -2,16 +2,21 @@
 
 use std::error::Error as StdError;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::channel::oneshot;
-use futures::future::{BoxFuture, Shared};
+use futures::future::{BoxFuture, Shared, select_all};
 use redis::RedisConnectionInfo;
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::LONGEST_CONNECT;
 use crate::runtime::clock::{Clock, Spawner, sleep};
 use crate::runtime::lock;
+
+/// How long a call of the callback may take before another is made, in case the first one is stuck.
+/// A lock with the default TTL survives this delay.
+const SHARED_FOR: Duration = Duration::from_secs(5);
 
 /// A callback that returns the username and password for a node; see
 /// [`Builder::credentials`](crate::Builder::credentials).
@@ -56,7 +61,8 @@ pub(crate) struct SharedCallback {
     callback: AskCredentials,
     clock: Arc<dyn Clock>,
     spawner: Arc<dyn Spawner>,
-    latest: Mutex<Option<Call>>,
+    /// The calls in progress and when they started, oldest first.
+    calls: Mutex<Vec<(Instant, Call)>>,
 }
 
 impl SharedCallback {
@@ -67,20 +73,28 @@ impl SharedCallback {
     ) -> Self {
         let clock = Arc::clone(clock);
         let spawner = Arc::clone(spawner);
-        Self { callback, clock, spawner, latest: Mutex::new(None) }
+        Self { callback, clock, spawner, calls: Mutex::default() }
     }
 
-    /// Returns the result of the call in progress, or of a new call if there is none.
+    /// Returns the first result of any call in progress.
     pub(crate) async fn call(&self, node: &Arc<str>) -> Result<(String, String), Failure> {
-        let call = {
-            let mut latest = lock(&self.latest);
-            // The credentials from a finished call may have expired since.
-            latest.take_if(|call| call.clone().now_or_never().is_some());
-            latest.get_or_insert_with(|| self.start(Arc::clone(node))).clone()
-        };
-        call.await.unwrap_or_else(|_| {
+        let (result, ..) = select_all(self.join_or_start(node)).await;
+        result.unwrap_or_else(|_| {
             Err(Failure::with_source(NodeErrorKind::Down, "the credentials callback panicked"))
         })
+    }
+
+    /// Returns the calls in progress, after starting one unless there is a recent one.
+    fn join_or_start(&self, node: &Arc<str>) -> Vec<Call> {
+        let now = self.clock.now();
+        let mut calls = lock(&self.calls);
+        // The credentials from a finished call may have expired since.
+        calls.retain(|(_, call)| call.clone().now_or_never().is_none());
+        let age = calls.last().map(|(started, _)| now.saturating_duration_since(*started));
+        if age.is_none_or(|age| age >= SHARED_FOR) {
+            calls.push((now, self.start(Arc::clone(node))));
+        }
+        calls.iter().map(|(_, call)| call.clone()).collect()
     }
 
     /// Runs the callback in a separate task, because it may be slow or panic, and the current task
