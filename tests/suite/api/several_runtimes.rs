@@ -71,6 +71,31 @@ fn a_request_that_is_dropped_with_the_runtime_says_so() {
 }
 
 #[test]
+fn a_query_for_holders_blames_a_blocked_or_ended_runtime() {
+    let [home, other] = runtimes();
+    let (_nodes, redlock) = connect_on(&home);
+    assert_blames_runtime(&other.block_on(redlock.holders("a")).unwrap_err(), "was blocked");
+    let mut query = pin!(redlock.holders("a"));
+    other.block_on(async { assert!(query.as_mut().now_or_never().is_none()) });
+    drop(home);
+    assert_blames_runtime(&other.block_on(query).unwrap_err(), "has shut down");
+}
+
+#[test]
+fn a_release_blames_a_blocked_or_ended_runtime() {
+    let [home, other] = runtimes();
+    let (_nodes, redlock) = connect_on(&home);
+    let [a, b] = ["a", "b"].map(|name| home.block_on(redlock.lock(name).into_future()).unwrap());
+    let report = other.block_on(async { a.release().await }).unwrap().to_string();
+    assert!(report.contains("connections was blocked"), "{report}");
+    let mut release = pin!(async { b.release().await });
+    other.block_on(async { assert!(release.as_mut().now_or_never().is_none()) });
+    drop(home);
+    let report = other.block_on(release).unwrap().to_string();
+    assert!(report.contains("connections has shut down"), "{report}");
+}
+
+#[test]
 fn a_frozen_node_is_not_mistaken_for_a_blocked_runtime() {
     let [home, _] = runtimes();
     let (nodes, redlock) = connect_on(&home);
@@ -84,6 +109,8 @@ fn a_frozen_node_is_not_mistaken_for_a_blocked_runtime() {
         for message in futures::future::join_all(calls).await {
             assert!(message.contains("the only node is unavailable"), "{message}");
         }
+        let message = redlock.holders("a").await.unwrap_err().to_string();
+        assert!(message.contains("the only node is unavailable"), "{message}");
     });
 }
 

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::error::{Failure, NodeError, NodeErrorKind};
+use crate::error::{Failure, NodeError};
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::WakePolicy;
@@ -72,8 +72,8 @@ impl Releasing<'_> {
         if ballot.tally.verdict() == Verdict::Pending {
             replies
                 .until(end, |index, reply| {
-                    let name = nodes.list[index].name();
-                    let (outcome, failure) = outcome_of(verb, reply, keys, name);
+                    let error = |failure| nodes.error(index, failure);
+                    let (outcome, failure) = outcome_of(verb, reply, keys, error);
                     releases[index] = outcome;
                     ballot.record(index, failure)
                 })
@@ -82,7 +82,7 @@ impl Releasing<'_> {
         if ballot.tally.verdict() == Verdict::Pending {
             for (release, node) in releases.iter_mut().zip(&nodes.list) {
                 if matches!(release, NodeRelease::Pending) {
-                    let silent = NodeError::new(node.name(), NodeErrorKind::NoAnswer.into());
+                    let silent = NodeError::new(node.name(), node.timeout_failure());
                     *release = NodeRelease::Unreachable(silent);
                 }
             }
@@ -97,7 +97,7 @@ fn outcome_of(
     verb: Verb,
     reply: Reply,
     keys: usize,
-    node: &Arc<str>,
+    error: impl FnOnce(Failure) -> NodeError,
 ) -> (NodeRelease, Option<Failure>) {
     let is_kept = matches!(verb, Verb::Expire { .. });
     match reply {
@@ -108,7 +108,7 @@ fn outcome_of(
         Reply::Released { .. } => (NodeRelease::HeldByAnother, None),
         other => {
             let failure = other.into_failure();
-            (NodeRelease::Unreachable(NodeError::new(node, failure.clone())), Some(failure))
+            (NodeRelease::Unreachable(error(failure.clone())), Some(failure))
         }
     }
 }

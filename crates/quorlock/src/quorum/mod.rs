@@ -100,7 +100,7 @@ impl Nodes {
     }
 
     /// Returns the error for a request that failed on node `index`.
-    fn error(&self, index: usize, mut failure: Failure) -> NodeError {
+    pub(crate) fn error(&self, index: usize, mut failure: Failure) -> NodeError {
         if failure.is_unexplained_disconnect() && self.connection_task.has_just_shut_down() {
             let reason = "the runtime that served the handle's connections has shut down";
             failure =

@@ -520,6 +520,11 @@ impl ReplyTo {
         Self { inbox, index: 0, is_awaited: false }
     }
 
+    /// Returns whether the reply goes to the request's caller.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.is_awaited
+    }
+
     pub(crate) fn shared(&self) -> &Arc<Inbox> {
         &self.inbox
     }

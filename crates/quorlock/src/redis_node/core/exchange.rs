@@ -339,11 +339,11 @@ impl NodeCore {
         let is_overdue = |unsent: &InFlight| {
             let request = unsent.to.request();
             // A request that is being resent was queued later than it was made.
-            unsent.release.is_none()
+            unsent.to.is_awaited()
                 && now.saturating_duration_since(request.asked) >= request.time_limit / 2
         };
         let state = lock(&self.state);
-        state.session().is_some_and(|it| it.connection.pipeline.is_driver_stalled(is_overdue))
+        state.session().is_some_and(|it| it.connection.pipeline.is_driver_stalled(now, is_overdue))
     }
 
     /// Returns the number of releases that the node has not confirmed, and whose keys may exist.

@@ -103,9 +103,15 @@ impl Inquirer {
         };
         // Queue the command now, so that it precedes every request that the caller makes afterward.
         let pipeline = Arc::clone(&connection.pipeline);
-        let mut sent = Box::pin(async move { pipeline.ask(command).await });
+        let now = self.node.clock.now();
+        let mut sent = Box::pin(async move {
+            match pipeline.inquire(command, now).await {
+                Some(reply) => reply.map_err(failure),
+                None => Err(NodeErrorKind::Disconnected.into()),
+            }
+        });
         if let Some(reply) = (&mut sent).now_or_never() {
-            return reply.map_err(failure);
+            return reply;
         }
         // Use a separate task, so that the permit is held until the reply arrives even if the
         // caller stops waiting. Otherwise, commands could pile up on a frozen node.
@@ -114,7 +120,6 @@ impl Inquirer {
             drop(sender.send(sent.await));
             drop(permit);
         }));
-        let reply = reply.await.map_err(|_| Failure::from(NodeErrorKind::Down))?;
-        reply.map_err(failure)
+        reply.await.map_err(|_| Failure::from(NodeErrorKind::Down))?
     }
 }

@@ -12,6 +12,7 @@
 //! commands inside the script, so there would be little to gain.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use futures::channel::oneshot;
 use redis::{Cmd, RedisResult, Value};
@@ -72,6 +73,8 @@ pub(crate) struct SendQueue<R> {
     /// Whether the next drain should shrink the buffers.
     should_shrink: bool,
     is_closed: bool,
+    /// When the oldest inquiry in the queue was made. Unlike a request, it carries no time itself.
+    pub(super) oldest_inquiry: Option<Instant>,
 }
 
 /// The recipient of an upcoming reply.
@@ -94,6 +97,7 @@ impl<R: Batchable> SendQueue<R> {
             is_large: false,
             should_shrink: false,
             is_closed: false,
+            oldest_inquiry: None,
         }
     }
 
@@ -185,6 +189,7 @@ impl<R: Batchable> SendQueue<R> {
             return false;
         }
         self.close_batch();
+        self.oldest_inquiry = None;
         std::mem::swap(sending, &mut self.out);
         if awaited.is_empty() {
             std::mem::swap(awaited, &mut self.awaited);
@@ -205,6 +210,7 @@ impl<R: Batchable> SendQueue<R> {
     /// Closes the queue and returns the entries that will never be sent.
     pub(crate) fn close(&mut self) -> impl Iterator<Item = Awaited<R>> + use<R> {
         self.is_closed = true;
+        self.oldest_inquiry = None;
         self.out = Vec::new();
         let batch = std::mem::take(&mut self.batch).into_iter().map(Awaited::Request);
         std::mem::take(&mut self.awaited).into_iter().chain(batch)

@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use futures::channel::oneshot;
 use futures::future::join_all;
@@ -30,6 +31,9 @@ use crate::runtime::lock;
 /// The number of completed requests after which a poll returns, even if more replies are available.
 /// The last reply may complete an entire batch, so the total stays within `KEPT_REPLIES`.
 pub(crate) const REPLIES_PER_POLL: usize = KEPT_REPLIES - MAX_BATCH;
+
+/// How long an inquiry may stay unsent before the driver counts as stalled.
+const MAX_INQUIRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The sending half of a connection. `R` is the request type; each request is handed back along
 /// with its reply.
@@ -78,6 +82,14 @@ impl<R: Batchable> Pipeline<R> {
         join_all(replies).await.into_iter().map(|reply| reply?.extract_error()).collect()
     }
 
+    /// Like [`ask`](Self::ask), for an inquiry that a caller of the library has made at `now`.
+    /// Returns `None` if the connection is gone without an error.
+    pub(crate) async fn inquire(&self, command: Cmd, now: Instant) -> Option<RedisResult<Value>> {
+        lock(&self.queue).oldest_inquiry.get_or_insert(now);
+        let reply = self.push_commands(&[command]).pop()?.await.ok()?;
+        Some(reply.and_then(Value::extract_error))
+    }
+
     fn push_commands(&self, commands: &[Cmd]) -> Vec<oneshot::Receiver<RedisResult<Value>>> {
         let mut queue = lock(&self.queue);
         let push = |command| {
@@ -98,9 +110,13 @@ impl<R: Batchable> Pipeline<R> {
         self.command_replies.load(Ordering::Relaxed)
     }
 
-    /// Returns whether an overdue request is still queued only because the driver has not run.
-    pub(crate) fn is_driver_stalled(&self, is_overdue: impl Fn(&R) -> bool) -> bool {
-        !self.is_congested.load(Ordering::Relaxed) && lock(&self.queue).requests().any(is_overdue)
+    /// Returns whether an overdue request or inquiry is still queued only because the driver has not
+    /// run.
+    pub(crate) fn is_driver_stalled(&self, now: Instant, is_overdue: impl Fn(&R) -> bool) -> bool {
+        let queue = lock(&self.queue);
+        let is_old = |at| now.saturating_duration_since(at) >= MAX_INQUIRY_DELAY;
+        !self.is_congested.load(Ordering::Relaxed)
+            && (queue.oldest_inquiry.is_some_and(is_old) || queue.requests().any(is_overdue))
     }
 
     /// Closes the current batch of releases, so that everything queued so far is sent before
