@@ -7,6 +7,7 @@ mod calendar;
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule};
+use jiff::SignedDuration;
 use jiff::civil::date;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
@@ -80,7 +81,7 @@ impl Expression {
 
     fn from_words(all_words: &[&str]) -> Result<Self, String> {
         let (zone, words) = split_zone(all_words);
-        let fields = to_cron(words)?;
+        let fields = to_cron(words, zone)?;
         let fields: Vec<_> = fields.split(' ').map(str::to_owned).collect();
         let fields: [String; 5] = fields.try_into().map_err(|_| "expected five fields")?;
 
@@ -147,7 +148,9 @@ fn split_zone<'a, 'w>(words: &'a [&'w str]) -> (Option<&'w str>, &'a [&'w str]) 
 }
 
 /// Translates a schedule without a time zone into five cron fields. croner checks their values.
-fn to_cron(words: &[&str]) -> Result<String, String> {
+///
+/// If the error suggests another schedule, that schedule includes the `zone`.
+fn to_cron(words: &[&str], zone: Option<&str>) -> Result<String, String> {
     if is_cron(words) {
         return Ok(words.join(" "));
     }
@@ -157,9 +160,13 @@ fn to_cron(words: &[&str]) -> Result<String, String> {
     if calendar::is_calendar(words) {
         return calendar::to_cron(words);
     }
+    let zone = zone.map(|zone| format!("CRON_TZ={zone} ")).unwrap_or_default();
     Err(match words {
         [] => "the schedule is empty".to_owned(),
-        ["@every", ..] => format!("unknown schedule {:?}: {SHORT_INTERVALS}", words.join(" ")),
+        ["@every", interval @ ..] => {
+            let advice = explain_interval(&interval.concat(), &zone);
+            format!("unknown schedule {:?}: {advice}", words.join(" "))
+        }
         [first, ..] if first.starts_with('@') || first.starts_with(char::is_alphabetic) => {
             format!(
                 "unknown schedule {:?}: expected a name such as @hourly, @daily, @weekly or @monthly",
@@ -171,7 +178,7 @@ fn to_cron(words: &[&str]) -> Result<String, String> {
         }
         [_] => "found only one field; in a shell, put the schedule in quotes".to_owned(),
         [seconds, rest @ ..] if starts_with_seconds(seconds, rest) => {
-            explain_seconds(seconds, rest)
+            explain_seconds(seconds, rest, &zone)
         }
         _ if words.len() > FIELDS.len() => format!(
             "found {} fields instead of five; seconds, years and user names are not part of a schedule, and a time zone goes first, as in CRON_TZ=UTC",
@@ -188,10 +195,28 @@ fn starts_with_seconds(seconds: &str, rest: &[&str]) -> bool {
         && parse_cron(&fields.map(str::to_owned), FixedTimeRule::All).is_ok()
 }
 
-fn explain_seconds(seconds: &str, rest: &[&str]) -> String {
+/// Says what to use instead of `@every INTERVAL`.
+fn explain_interval(interval: &str, zone: &str) -> String {
+    const MINUTE: i64 = 60;
+    const HOUR: i64 = 60 * MINUTE;
+    const DAY: i64 = 24 * HOUR;
+    let problem = "a schedule names times instead of an interval";
+    let Ok(interval) = interval.parse::<SignedDuration>() else { return problem.to_owned() };
+    let fields = match interval.as_secs() {
+        ..MINUTE => return SHORT_INTERVALS.to_owned(),
+        DAY => "0 0 * * *".to_owned(),
+        secs if secs % HOUR == 0 && DAY % secs == 0 => format!("0 */{} * * *", secs / HOUR),
+        secs if secs % MINUTE == 0 && HOUR % secs == 0 => format!("*/{} * * * *", secs / MINUTE),
+        _ => return problem.to_owned(),
+    };
+    format!("{problem}, so use \"{zone}{fields}\"")
+}
+
+fn explain_seconds(seconds: &str, rest: &[&str], zone: &str) -> String {
     let problem = "found 6 fields instead of five";
     if seconds.parse::<u8>().is_ok() {
-        return format!("{problem}; a schedule has no seconds, so use {:?}", rest.join(" "));
+        let schedule = format!("{zone}{}", rest.join(" "));
+        return format!("{problem}; a schedule has no seconds, so use {schedule:?}");
     }
     format!("{problem}; {SHORT_INTERVALS}")
 }
@@ -360,5 +385,24 @@ mod tests {
         let combined = |other| Expression::parse("Mon..Tue 14:00").unwrap().combined_with(other);
         assert_eq!(combined("02:00").as_deref(), Some("0 2,14 * * 1,2"));
         assert_eq!([combined("02:30"), combined("x")], [None, None]);
+    }
+
+    #[test]
+    fn a_suggested_schedule_has_the_same_interval_and_zone() {
+        for (text, expected) in [
+            ("@every 5m", Some("*/5 * * * *")),
+            ("@every 1h", Some("0 */1 * * *")),
+            ("TZ=UTC @every 24h", Some("CRON_TZ=UTC 0 0 * * *")),
+            ("CRON_TZ=UTC 0 0 2 * * *", Some("CRON_TZ=UTC 0 2 * * *")),
+            ("@every 7m", None),
+            ("@every 1h30m", None),
+            ("@every", None),
+        ] {
+            let error = Expression::parse(text).unwrap_err();
+            let suggested = error.split_once("so use \"").and_then(|it| it.1.split('"').next());
+            assert_eq!(suggested, expected, "{error}");
+            assert!(suggested.is_none_or(|it| Expression::parse(it).is_ok()), "{error}");
+            assert!(!error.contains(SHORT_INTERVALS), "{error}");
+        }
     }
 }
