@@ -118,8 +118,10 @@ pub(crate) fn force(cluster: &Cluster, name: &str, confirm: &ConfirmArgs) -> Res
         let holders = redlock.holders(name).await?;
         let found: Vec<&Holder> = holders.by_quorum.iter().chain(&holders.by_fewer).collect();
         if found.iter().any(|holder| holder.left.is_none()) {
-            let why = "This key is not a lock, because it has no expiry. If no program needs it, \
-                       delete it with `redis-cli DEL`";
+            let why = format!(
+                "This key is not a lock, because it has no expiry. If no program needs it, delete \
+                 the key `{key}` on each node"
+            );
             return Err(format!("{holders}. {why}").into());
         }
         let id = |holder: &Holder| holder.client.clone().unwrap_or_default();

@@ -1,8 +1,10 @@
 //! Defines the CLI's exit statuses and turns errors into messages for the user.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::{fmt, io};
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use quorlock::seam::cli::{BuilderMethod, Cause, failure_of, suggested_method};
 use quorlock::{Error, InvalidInput, NodeError, NodeErrorKind, NodeStatus};
 
@@ -53,7 +55,8 @@ impl From<Code> for ExitCode {
 }
 
 /// Prints clap's help output or usage error, and returns the corresponding exit status.
-pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
+pub(crate) fn report_usage(mut error: clap::Error) -> ExitCode {
+    explain_separator(&mut error);
     if error.use_stderr() && quotes_login(&error.to_string()) {
         say(format_args!(
             "{}: a URL is in the wrong place, and is not shown because it may contain a password; \
@@ -65,6 +68,23 @@ pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
         let _ = error.print();
     }
     if error.use_stderr() { Code::Misuse } else { Code::Success }.into()
+}
+
+/// Says where `--` belongs if a usage error of `quorlock run` suggests that it is missing. clap would
+/// advise putting it before the command's first option, which turns the program into a lock name.
+fn explain_separator(error: &mut clap::Error) {
+    let mentions = |kind, text| error.get(kind).is_some_and(|it| it.to_string().contains(text));
+    let may_be_missing = match error.kind() {
+        ErrorKind::MissingRequiredArgument => mentions(ContextKind::InvalidArg, "<COMMAND>"),
+        ErrorKind::UnknownArgument => {
+            mentions(ContextKind::Usage, "-- <COMMAND>") && mentions(ContextKind::Suggested, "'--")
+        }
+        _ => false,
+    };
+    if may_be_missing {
+        let tip = "put '--' between the lock name and the command";
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
 }
 
 /// Returns whether a usage error quotes a URL that may contain credentials.
@@ -175,7 +195,7 @@ pub(crate) fn describe_input(error: &InvalidInput) -> String {
         }
         InvalidInput::HoldAtLeastTooLong { hold_at_least, longest } => format!(
             "a `--hold-at-least` of {hold_at_least:?} is too long: use at most {longest:?}, or \
-             increase `max_ttl` on all clients"
+             replace it with `--once` or `--schedule`"
         ),
         InvalidInput::NoHashTag { .. } => {
             format!("{error}, in the configuration file or with `QUORLOCK_PREFIX`")
@@ -210,6 +230,31 @@ pub(crate) fn describe_status(status: &NodeStatus) -> String {
         }
         _ => status.to_string(),
     }
+}
+
+/// Returns [`describe_status`] for each node, but without advice that an earlier node has given.
+pub(crate) fn describe_statuses(nodes: &[(String, NodeStatus)]) -> Vec<String> {
+    let mut given = BTreeSet::new();
+    let mut messages = Vec::new();
+    for (_, status) in nodes {
+        let mut message = describe_status(status);
+        if let NodeStatus::Down(error) | NodeStatus::Refused(error) = status {
+            let problem = format!("{} ({})", error.kind(), failure_of(error).reason());
+            if let Some(advice) = message.strip_prefix(&problem)
+                && !given.insert(advice.to_owned())
+            {
+                message = problem;
+            }
+        }
+        messages.push(message);
+    }
+    messages
+}
+
+/// Formats the names and statuses of `nodes` as one line.
+pub(crate) fn join_statuses(nodes: &[(String, NodeStatus)]) -> String {
+    let statuses = nodes.iter().zip(describe_statuses(nodes));
+    statuses.map(|((node, _), status)| format!("{node}: {status}")).collect::<Vec<_>>().join("; ")
 }
 
 /// Returns the message of a node error, including its cause but not the node's name.

@@ -12,6 +12,7 @@ mod help;
 mod history;
 mod lease;
 mod locks;
+mod membership;
 mod nodes;
 mod one_shot;
 mod print;
@@ -78,7 +79,7 @@ fn main() -> ExitCode {
     }
     let Cli { cluster, log_format, command } = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(error) => return report_usage(&error),
+        Err(error) => return report_usage(error),
     };
     print::set_format(log_format);
     match command {

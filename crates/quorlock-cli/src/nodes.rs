@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use crate::config::{Cluster, ClusterArgs, duration, environment};
-use crate::failure::{Failure, Signal, describe_status};
+use crate::failure::{Failure, Signal, join_statuses};
 use crate::print::{PROGRESS_DELAY, is_stderr_watched, say};
 #[cfg(unix)]
 use crate::unix::lock_info::withheld;
@@ -105,6 +105,7 @@ impl WaitArgs {
 /// Awaits `lock`. If that takes long and [someone is likely to read](is_stderr_watched) standard
 /// error, prints one message that names the lock's holder or the unavailable nodes.
 pub(crate) async fn with_progress<T>(
+    cluster: &Cluster,
     redlock: &Redlock,
     names: &[String],
     lock: impl Future<Output = T>,
@@ -112,7 +113,7 @@ pub(crate) async fn with_progress<T>(
     let report_progress = async {
         while is_stderr_watched() {
             sleep(PROGRESS_DELAY).await;
-            if let Some(reason) = wait_reason(redlock, names).await {
+            if let Some(reason) = wait_reason(cluster, redlock, names).await {
                 say(format_args!("waiting: {reason}"));
                 break;
             }
@@ -127,22 +128,21 @@ pub(crate) async fn with_progress<T>(
 }
 
 /// Describes why the lock is unavailable. Returns `None` if it is free or its holders are unknown.
-async fn wait_reason(redlock: &Redlock, names: &[String]) -> Option<String> {
+async fn wait_reason(cluster: &Cluster, redlock: &Redlock, names: &[String]) -> Option<String> {
     if !redlock.has_quorum() {
         let mut nodes = redlock.nodes();
         nodes.retain(|(_, status)| !status.may_grant());
-        let missing: Vec<_> = nodes
-            .iter()
-            .map(|(node, status)| format!("{node}: {}", describe_status(status)))
-            .collect();
         let is_only_quarantine =
             nodes.iter().all(|(_, status)| matches!(status, NodeStatus::Quarantined { .. }));
         let summary = if is_only_quarantine {
+            if let Some(notice) = cluster.expected_record().max_ttl_notice(redlock).await {
+                return Some(notice);
+            }
             "a quarantine is normal after a server is started, flushed or promoted"
         } else {
             "too few nodes are ready to grant locks"
         };
-        return Some(format!("{summary} ({})", missing.join("; ")));
+        return Some(format!("{summary} ({})", join_statuses(&nodes)));
     }
     let holders = redlock.holders(names).await.ok()?.by_quorum;
     let held = holders.iter().map(|holder| format!("`{}` is held by {holder}", holder.resource));

@@ -48,6 +48,16 @@ pub(crate) fn plain_json(value: &serde_json::Value) -> String {
     escaped(&value.to_string(), |char| format!("\\u{:04x}", u32::from(char)))
 }
 
+/// Quotes `name` for a command that the user can paste into a shell. Anything but a plain word uses
+/// `$'...'`, which can express the characters that messages do not print.
+pub(crate) fn shell_word(name: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte);
+    if !name.is_empty() && name.bytes().all(is_plain) {
+        return name.to_owned();
+    }
+    format!("$'{}'", name.as_bytes().escape_ascii())
+}
+
 fn escaped(text: &str, escape: fn(char) -> String) -> String {
     let shown = |char| if is_hidden(char) { escape(char) } else { char.to_string() };
     text.chars().map(shown).collect()

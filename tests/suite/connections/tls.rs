@@ -166,7 +166,7 @@ async fn tls_server_name_sets_the_name_expected_in_the_certificate() {
         builder_via(&cluster, urls).tls_roots(ca.root.path()).build().unwrap()
     };
     let refused = by_address("").try_lock("secret").await.unwrap_err().to_string();
-    assert!(refused.contains("`?tls_server_name=`"), "{refused}");
+    assert!(refused.contains("`tls_server_name`"), "{refused}");
     let refused = by_address("?tls_server_name=other").try_lock("secret").await.unwrap_err();
     assert!(refused.to_string().contains("other"), "{refused}");
     let redlock = by_address("?tls_server_name=localhost");

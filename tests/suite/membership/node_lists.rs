@@ -67,7 +67,8 @@ async fn g1_empty_nodes_are_refused_until_a_conflicting_record_is_deleted() {
     let added = ["b", "c"].map(|host| add_server(&net, host));
     let redlock = client(&net, &["node-0", "b", "c"]).build().unwrap();
     let error = redlock.try_lock("r").await.unwrap_err();
-    assert!(error.to_string().contains("`DEL 'quorlock:marker:'`"), "{error}");
+    assert_eq!(error.to_string().matches("Change the list of nodes").count(), 1, "{error}");
+    assert!(!error.to_string().contains("DEL"), "the records must be copied first: {error}");
     sleep(5 * SECOND).await;
     assert_eq!(added.each_ref().map(record), [None, None]);
     nodes[0].run(&["DEL", RECORD]);

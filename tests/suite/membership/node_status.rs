@@ -282,7 +282,7 @@ async fn a_new_max_ttl_takes_effect_after_the_locks_of_the_old_clients_expire() 
     // stopped.
     let first = with_max_ttl(&nodes, &net, MINUTE);
     let message = refusal_message(&first).await;
-    assert!(message.contains("60000 ms here and 3600000 ms in its membership record"), "{message}");
+    assert!(message.contains("60s here and 3600s in its membership record"), "{message}");
     assert!(message.contains("stop the other clients"), "{message}");
     drop(old);
     eventually("the old client has gone", async || {
@@ -294,7 +294,7 @@ async fn a_new_max_ttl_takes_effect_after_the_locks_of_the_old_clients_expire() 
     let Error::Quarantined { ends_in, .. } = &error else { panic!("{error}") };
     assert!(*ends_in > MAX_TTL - MINUTE && *ends_in <= MAX_TTL, "{ends_in:?}");
     assert!(
-        error.to_string().contains("its previous clients used a `max_ttl` of 3600000 ms"),
+        error.to_string().contains("its previous clients used a `max_ttl` of 3600s"),
         "{error}"
     );
     tokio::time::sleep(*ends_in - TTL).await;

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorlock::seam::DEFAULT_MAX_TTL;
 use quorlock::seam::cli::DEFAULT_TTL;
 use quorlock::tools::{Address, parse_addresses};
-use quorlock::{Builder, Error, InvalidInput, Redlock};
+use quorlock::{Builder, Error, InvalidInput, Observer, Redlock};
 use serde::{Deserialize, Serialize};
 
 use crate::config::lint::{LoginHint, RaiseWarning, credential_mistake, url_mistake};
@@ -16,6 +17,8 @@ use crate::config::settings::{
 #[cfg(unix)]
 use crate::config::{Withheld, environment};
 use crate::failure::{describe, describe_urls};
+use crate::membership::{ExpectedRecord, SoleNodeNotice};
+use crate::print::is_stderr_watched;
 
 /// The address of a node and the user that clients log in as. It contains no secrets.
 #[derive(Clone, Debug)]
@@ -33,6 +36,8 @@ pub(crate) struct Cluster {
     login: Option<Login>,
     sentinel_password: Option<Password>,
     purpose: Purpose,
+    /// Whether to print a [`SoleNodeNotice`].
+    reports_new_record: bool,
     /// The hint to print if a node rejects the credentials.
     login_hint: Option<String>,
     pub(crate) node_names: Option<Vec<String>>,
@@ -93,6 +98,7 @@ impl Cluster {
             login,
             sentinel_password,
             purpose: Purpose::Locking,
+            reports_new_record: false,
             urls,
             node_names: settings.list("node_names"),
             prefix: settings.text("prefix")?,
@@ -134,13 +140,18 @@ impl Cluster {
     /// Returns the settings for a command that acquires no locks, and therefore accepts whichever
     /// `max_ttl` the nodes have recorded.
     pub(crate) fn for_reading(self) -> Self {
-        Self { purpose: Purpose::Reading, ..self }
+        Self { purpose: Purpose::Reading, reports_new_record: is_stderr_watched(), ..self }
+    }
+
+    /// Like [`for_reading`](Self::for_reading), for a command that shows the nodes themselves.
+    pub(crate) fn for_listing_nodes(self) -> Self {
+        Self { reports_new_record: true, ..self.for_reading() }
     }
 
     /// Returns the settings for a command that reports a different `max_ttl` on the nodes, and must
     /// not change it.
     pub(crate) fn for_checking(self) -> Self {
-        Self { purpose: Purpose::Checking, ..self }
+        Self { purpose: Purpose::Checking, reports_new_record: true, ..self }
     }
 
     /// Returns whether the URLs have `quarantine=off`.
@@ -157,6 +168,14 @@ impl Cluster {
 
     pub(crate) fn ttl(&self) -> Duration {
         self.ttl.unwrap_or(DEFAULT_TTL)
+    }
+
+    pub(crate) fn max_ttl(&self) -> Duration {
+        self.max_ttl.unwrap_or(DEFAULT_MAX_TTL)
+    }
+
+    pub(crate) fn expected_record(&self) -> ExpectedRecord {
+        ExpectedRecord::new(&self.key(""), self.max_ttl())
     }
 
     /// Returns the Redis key of the lock `name`.
@@ -182,8 +201,11 @@ impl Cluster {
 
     /// Returns the observer that [`builder`](Self::builder) installs. A caller that sets its own
     /// observer must include this one.
-    pub(crate) fn observer(&self) -> (LoginHint, RaiseWarning) {
-        (LoginHint::new(self.login_hint.clone()), RaiseWarning::new())
+    pub(crate) fn observer(&self) -> impl Observer + use<> {
+        let needs_notice = self.reports_new_record
+            && matches!(&self.access()[..], [only] if !only.address.is_group());
+        let notice = SoleNodeNotice::new(needs_notice.then_some(self.max_ttl()));
+        (LoginHint::new(self.login_hint.clone()), (RaiseWarning::new(), notice))
     }
 
     /// Returns a builder that is configured with these settings.

@@ -15,8 +15,8 @@ use toml::de::{DeTable, DeValue};
 pub(crate) use self::cluster::{Access, Cluster, duration, set_some};
 pub(crate) use self::lint::warn_about_names;
 use self::settings::{
-    MergedSettings, NODES, PREFIX, RawSetting, Settings, SourceKind, has_password, nearest,
-    variable_name,
+    MergedSettings, NODES, PREFIX, QUARANTINE_IN_URL, RawSetting, Settings, SourceKind,
+    has_password, nearest, variable_name,
 };
 pub(crate) use self::settings::{SETTINGS, Withheld};
 use crate::one_shot::is_descriptor;
@@ -116,10 +116,15 @@ impl ClusterArgs {
             }
         }
         let MergedSettings { settings, notice } = merged;
-        if settings.get(NODES).is_none() {
-            return Err(no_nodes(file.as_deref()));
+        let Some(nodes) = settings.get(NODES) else {
+            return Err(no_nodes(file.as_deref(), &environment));
+        };
+        let mut warnings: Vec<_> = notice.into_iter().chain(lint::warnings(&settings)).collect();
+        // A script may use this variable to build its URLs.
+        let variable = variable_name("quarantine");
+        if environment.contains_key(&variable) && !nodes.values.concat().contains("quarantine=") {
+            warnings.push(format!("{variable} is ignored: {QUARANTINE_IN_URL}"));
         }
-        let warnings = notice.into_iter().chain(lint::warnings(&settings)).collect();
         let cluster = Cluster::new(settings.clone(), |name| read_variable(&environment, name));
         Ok((cluster.map_err(|error| lint::explain(error, &settings))?, warnings))
     }
@@ -204,17 +209,17 @@ fn read_named_file(path: &Path) -> Result<Settings, String> {
     read_file(path)
 }
 
-fn no_nodes(file: Option<&Path>) -> String {
+fn no_nodes(file: Option<&Path>, environment: &Environment) -> String {
     const NODES: &str = "\"redis://a\", \"redis://b\", \"redis://c\"";
-    match file {
-        Some(file) => {
-            format!("no nodes are configured: add `nodes = [{NODES}]` to {}", file.display())
-        }
-        None => format!(
-            "no nodes are configured: set {PREFIX}NODES=redis://a,redis://b,redis://c, or add \
-             `nodes = [{NODES}]` to ~/.config/quorlock.toml"
-        ),
-    }
+    let add_to = |file: &Path| format!("add `nodes = [{NODES}]` to {}", file.display());
+    let set_variable = format!("set {PREFIX}NODES=redis://a,redis://b,redis://c");
+    let defaults = default_paths(|name| environment.get(name).cloned());
+    let advice = match (file, defaults.first()) {
+        (Some(file), _) => add_to(file),
+        (None, Some(default)) => format!("{set_variable}, or {}", add_to(default)),
+        (None, None) => set_variable,
+    };
+    format!("no nodes are configured: {advice}")
 }
 
 /// The name of the default configuration file.

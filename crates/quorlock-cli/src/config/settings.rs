@@ -266,8 +266,15 @@ impl Settings {
     }
 }
 
+/// The message for `quarantine`, which is easily mistaken for a setting.
+pub(super) const QUARANTINE_IN_URL: &str =
+    "this is not a setting but a URL parameter, as in `redis://HOST?quarantine=off`";
+
 /// Returns the message for an unknown setting, with a suggestion if a known one is similar.
 fn unknown(name: &str) -> String {
+    if name == "quarantine" {
+        return QUARANTINE_IN_URL.to_owned();
+    }
     let names = SETTINGS.map(|(known, _)| known);
     match nearest(name, names) {
         Some(known) => format!("unknown setting; did you mean `{known}`?"),

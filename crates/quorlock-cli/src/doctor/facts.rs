@@ -29,6 +29,7 @@ pub(crate) struct Facts {
     /// How long an acquisition waits for the nodes to reply.
     pub(crate) request_timeout: Duration,
     pub(crate) ttl: Duration,
+    pub(crate) max_ttl: Duration,
 }
 
 impl Facts {
@@ -297,6 +298,7 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
         has_durable_nodes: cluster.has_durable_nodes,
         request_timeout: redlock.time_limit(),
         ttl: cluster.ttl(),
+        max_ttl: cluster.max_ttl(),
     })
 }
 

@@ -25,7 +25,8 @@ pub(crate) fn short_ttl(node: &Node, facts: &Facts) -> Option<Problem> {
                    remain exclusive.";
         let fix = format!(
             "shorten `down-after-milliseconds` or `cluster-node-timeout`,\n\
-             or set `ttl` and `max_ttl` to {needed:?}, which lengthens the quarantine"
+             or {}",
+            raise_ttl(needed, facts)
         );
         Problem::new("failover-ttl", Severity::Warning, what, why, fix).with_detail(format!(
             "a crash is detected after {detection:?}, and `ttl` is {:?}",
@@ -46,12 +47,24 @@ pub(crate) fn waits_for_replicas(node: &Node, facts: &Facts) -> Option<Problem> 
         let why = "A new primary rejects renewals until enough replicas have synchronized with it, \
                    so even a planned failover can terminate commands that hold a lock.";
         let fix = format!(
-            "set `ttl` and `max_ttl` to at least {MAINTENANCE_TTL:?}, or longer if a replica needs\n\
-             more than ten seconds to synchronize (docs/sentinel-and-cluster.md)"
+            "{}\nuse an even longer TTL if a replica needs over ten seconds to synchronize",
+            raise_ttl(MAINTENANCE_TTL, facts)
         );
         Problem::new("min-replicas", Severity::Warning, what, why, fix)
             .with_detail(format!("`ttl` is {:?}", facts.ttl))
     })
+}
+
+/// Says how to raise the TTL. It leaves `max_ttl` alone if possible, because a client that changes
+/// that setting by itself gets no locks.
+fn raise_ttl(ttl: Duration, facts: &Facts) -> String {
+    if ttl <= facts.max_ttl {
+        return format!("set `ttl` to {ttl:?}");
+    }
+    format!(
+        "set `ttl` and `max_ttl` to {ttl:?}, which lengthens the quarantine\n\
+         (\"Change only `max_ttl`\" in docs/maintenance.md)"
+    )
 }
 
 pub(crate) fn unreachable_replicas(node: &Node, _: &Facts) -> Option<Problem> {

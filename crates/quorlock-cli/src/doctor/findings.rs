@@ -206,6 +206,12 @@ fn is_redis_commands(fix: &str) -> bool {
         .is_some_and(|word| word.len() > 1 && word.chars().all(|it| it.is_ascii_uppercase()))
 }
 
+/// Wraps the library's advice, so that it can be used as the fix of a [`Problem`].
+pub(crate) fn wrap_fix(advice: &str) -> String {
+    let lines = wrap(advice, &" ".repeat(MARGIN.len() + "fix: ".len()));
+    lines.iter().map(|line| line.trim_start()).collect::<Vec<_>>().join("\n")
+}
+
 /// Wraps `text` at spaces to fit [`WIDTH`], and starts each line with `margin`.
 fn wrap(text: &str, margin: &str) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
@@ -317,6 +323,7 @@ mod tests {
             has_durable_nodes: false,
             request_timeout,
             ttl: Duration::from_secs(10),
+            max_ttl: Duration::from_secs(10),
         };
         report(&facts, &evaluate(&facts), false)
     }
@@ -331,7 +338,8 @@ error: b (at /b/0) may evict locks (lru)
   full cache rejects all writes.
   fix: only on a dedicated lock server:
        - CONFIG SET maxmemory-policy noeviction
-       otherwise, move the locks to dedicated servers (docs/maintenance.md)
+       otherwise, move the locks to dedicated servers
+       (\"Stop all clients\" in docs/maintenance.md)
 
 Changes made with CONFIG SET or ACL SETUSER are lost when the server restarts,
 unless you save them with CONFIG REWRITE or ACL SAVE. On a managed service, make

@@ -3,10 +3,10 @@
 
 use quorlock::NodeErrorKind;
 use quorlock::seam::cli::{Cause, EXAMPLE_PREFIX};
-use quorlock::tools::{MEMBERSHIP_KEY_PREFIX, key_patterns};
+use quorlock::tools::key_patterns;
 
 use crate::doctor::facts::{Facts, Fault, Node, Server, Status};
-use crate::doctor::findings::{Problem, Severity};
+use crate::doctor::findings::{Problem, Severity, wrap_fix};
 use crate::doctor::groups::unconfirmed;
 use crate::doctor::usage::{MOVE_LOCKS, Usage};
 
@@ -100,7 +100,7 @@ fn replica(node: &Node) -> Problem {
 }
 
 const REPLACE_NODE: &str = "use an independent server, or the URL of the Sentinel group\n\
-                            (docs/deployment.md)";
+                            (\"Replicas and failover\" in docs/deployment.md)";
 
 fn cluster(node: &Node) -> Problem {
     let why = "A `redis://` URL would not notice a failover. Do not reconfigure this server, \
@@ -147,23 +147,21 @@ fn same_server(node: &Node, facts: &Facts) -> Problem {
 
 /// Returns whether a membership record differs in more than its `max_ttl`.
 fn lists_other_nodes(fault: &Fault) -> bool {
-    let Some(Cause::Mismatch { difference }) = &fault.cause else { return false };
-    !difference.starts_with("`max_ttl`") || fault.details.contains("node_names")
+    fault.kind == NodeErrorKind::ConfigMismatch && !fault.details.starts_with("`max_ttl`")
 }
 
-fn mismatch(difference: &str, fault: &Fault, facts: &Facts) -> Problem {
-    // For another list, the library's advice includes the names to use.
-    let detail = if lists_other_nodes(fault) { &fault.details } else { difference };
-    let fix = format!(
-        "give all clients the same `nodes` or `node_names`, and `max_ttl`\n\
-         or stop all clients, wait for the longest `max_ttl` among them,\n\
-         and run this in the database of every node (redis-cli -n DB):\n\
-         DEL '{MEMBERSHIP_KEY_PREFIX}{}'",
-        facts.prefix
-    );
+fn mismatch(advice: &str, fault: &Fault, facts: &Facts) -> Problem {
+    let agreeing = facts.nodes.iter().filter(|node| !node.is_unusable()).count();
+    let fix = if agreeing >= facts.quorum() {
+        "most nodes agree with this client, so on the other nodes only, follow\n\
+         \"Correct a wrong membership record\" in docs/maintenance.md"
+            .to_owned()
+    } else {
+        wrap_fix(advice)
+    };
     let what = "is used by clients with different settings";
     let why = "Clients with different settings could hold the same lock.";
-    Problem::new("mismatch", Severity::Error, what, why, fix).with_detail(detail.to_owned())
+    Problem::new("mismatch", Severity::Error, what, why, fix).with_detail(fault.details.clone())
 }
 
 const REQUIRE_PASSWORD: &str = "follow \"Require a password\" in docs/servers.md";
@@ -182,7 +180,7 @@ fn from_cause(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
         }
         // Some servers, such as Redis 6, do not report which command in a script was denied.
         Some(Cause::Denied) => command_denied(),
-        Some(Cause::Mismatch { difference }) => mismatch(difference, fault, facts),
+        Some(Cause::Mismatch { advice }) => mismatch(advice, fault, facts),
         Some(Cause::Sentinel { advice }) => {
             let why = "A sentinel stores no locks, but it can name the primary that does.";
             Problem::new("sentinel", Severity::Error, "is a Sentinel", why, advice.clone())
@@ -270,7 +268,9 @@ fn failed_login(fault: &Fault, node: &Node) -> Problem {
 
 fn command_denied() -> Problem {
     let fix = "run ACL LOG to see which command was denied, and allow it for the user";
-    problem("rights", "denies a command that locks require", NO_LOCKS, fix)
+    let why = "Clients cannot acquire locks on this node. The user may lack other commands too, \
+               so compare it with \"ACL permissions\" in docs/servers.md.";
+    problem("rights", "denies a command that locks require", why, fix)
 }
 
 fn unreachable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
@@ -284,23 +284,18 @@ fn unreachable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
         Some(Cause::SlowHandshake) => {
             "check the network, and run SLOWLOG GET to find slow commands"
         }
+        Some(Cause::WrongScheme) => {
+            "if the server is running, use `rediss://` for a TLS port,\n\
+             and `redis://` for any other"
+        }
         Some(Cause::TlsFile) => {
             "fix the file that `tls_roots`, `tls_certificate` or `tls_key` points to"
         }
-        Some(Cause::CertificateForOtherName) => {
-            "if this is the right server, add `?tls_server_name=` and the name in its\n\
-             certificate to its URL in the `nodes` setting"
-        }
+        Some(Cause::BadCertificate { advice }) => &wrap_fix(advice),
         Some(Cause::TlsAlert) => {
             "set `tls_certificate` and `tls_key` to a certificate the server accepts"
         }
-        Some(Cause::CertificateExpired) => {
-            "renew its certificate (docs/servers.md), or correct this host's clock"
-        }
-        Some(Cause::CertificateUntrusted | Cause::NoTrustedRoots) => {
-            "set `tls_roots` to the CA certificate that signed the node's certificate\n\
-             if the provider has none, `?skip_verify=true` accepts any certificate"
-        }
+        Some(Cause::NoTrustedRoots) => "set `tls_roots`, or install the system's root certificates",
         _ if node.access.address.is_cluster() => {
             "start the primary, or make it announce an address that clients can reach\n\
              (`cluster-announce-ip` and `cluster-announce-port`)"
@@ -313,7 +308,8 @@ fn unreachable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
     };
     // "Not connected" would add nothing to "is unreachable".
     let detail = if fault.kind == NodeErrorKind::Down { &fault.details } else { &fault.message };
-    problem("unreachable", "is unreachable", why, fix).with_detail(without_os_error_code(detail))
+    Problem::new("unreachable", Severity::Error, "is unreachable", why, fix.to_owned())
+        .with_detail(without_os_error_code(detail))
 }
 
 /// Adds the fix for a server that is running out of memory. A new limit is suggested only if the
@@ -353,7 +349,7 @@ fn with_acl_fix(problem: Problem, node: &Node, permissions: &[String]) -> Proble
     } else if permissions.iter().any(|permission| permission == "~*") {
         (
             "`~*` lets the user read and delete every key.",
-            "set a `prefix`, and allow only its keys (docs/servers.md)",
+            "set a `prefix`, and allow only its keys\n(\"ACL permissions\" in docs/servers.md)",
         )
     } else {
         return problem;

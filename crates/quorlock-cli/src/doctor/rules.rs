@@ -118,9 +118,11 @@ fn node_count(node: &Node, facts: &Facts) -> Option<Problem> {
         _ => return None,
     };
     let fix = if nodes == 1 {
-        "if your work cannot wait that long, use three nodes (docs/deployment.md)"
+        "if your work cannot wait that long, use three nodes\n\
+               (\"Change the list of nodes or `max_ttl`\" in docs/maintenance.md)"
     } else {
-        "use an odd number of nodes (see docs/maintenance.md to change the list)"
+        "use an odd number of nodes\n\
+               (\"Change the list of nodes or `max_ttl`\" in docs/maintenance.md)"
     };
     Some(Problem::new("number", severity, what, why, fix))
 }
@@ -157,7 +159,7 @@ fn waives_quarantine(node: &Node, _: &Facts) -> Option<Problem> {
     };
     let fix = if node.server.as_ref().is_some_and(needs_waiver) {
         "if a second holder would do harm, move the locks to servers that work\n\
-         without this parameter (docs/deployment.md)"
+         without this parameter (\"Stop all clients\" in docs/maintenance.md)"
     } else {
         "if a second holder would do harm, remove `quarantine=off` from the URLs"
     };
@@ -247,9 +249,10 @@ fn not_durable(node: &Node, facts: &Facts) -> Option<Problem> {
     } else if *first == "appendonly" {
         risk += " A server that starts with `appendonly yes` and no append-only file loses all its \
                  data, so wait for the first rewrite to finish before you run CONFIG REWRITE or \
-                 edit redis.conf (docs/servers.md).";
+                 edit redis.conf (\"A server that already holds data\" in docs/servers.md).";
     }
-    let otherwise = "turn off `durable_nodes` in all clients (docs/servers.md)";
+    let otherwise = "turn off `durable_nodes` in all clients\n\
+               (\"Durable nodes\" in docs/servers.md)";
     let problem = Problem::new("durability", severity, what, why, fix);
     Some(problem.if_dedicated(Usage::of(node), &risk, otherwise))
 }
@@ -320,7 +323,8 @@ fn old_version(node: &Node, _: &Facts) -> Option<Problem> {
     let server = node.server.as_ref()?;
     let why = "The server lacks commands of Redis 6.2. Plain locks may work, but `quorlock jobs`, \
                `quorlock history` and read locks with many readers fail.";
-    let fix = "upgrade to Redis 6.2 or later, or Valkey (docs/maintenance.md)";
+    let fix = "upgrade to Redis 6.2 or later, or Valkey\n\
+               (\"Restart a server\" in docs/maintenance.md)";
     let is_recent = server.has_recent_options.or_else(|| Some(server.version()? >= MIN_VERSION))?;
     (!is_recent).then(|| {
         Problem::new("version", Severity::Warning, "runs an unsupported version", why, fix)
@@ -345,7 +349,8 @@ fn has_replicas(node: &Node, _: &Facts) -> Option<Problem> {
     let why = "If the node's address follows a failover, the old and the new primary can grant the \
                same lock. Sentinel and many managed services do not stop the old primary.";
     let fix = "keep the replicas, and use an address that always points to this server,\n\
-               or use a `redis+sentinel://` URL (docs/sentinel-and-cluster.md)";
+               or use a `redis+sentinel://` URL\n\
+               (\"Switch to a group's URL\" in docs/sentinel-and-cluster.md)";
     // A cluster member is accepted only with `quarantine=off`, whose note covers failovers.
     (server.number("connected_slaves") > 0 && !server.is_cluster_member())
         .then(|| Problem::new("replicas", Severity::Note, "has replicas", why, fix))

@@ -5,7 +5,8 @@ use crate::doctor::findings::Problem;
 
 /// The fix for a server whose settings must not be changed. It refers to the manual because mutual
 /// exclusion is lost if clients switch servers without following the procedure there.
-pub(crate) const MOVE_LOCKS: &str = "move the locks to dedicated servers (docs/maintenance.md)";
+pub(crate) const MOVE_LOCKS: &str =
+    "move the locks to dedicated servers\n(\"Stop all clients\" in docs/maintenance.md)";
 
 /// The number of keys without an expiry above which a server is assumed to hold application data.
 /// quorlock stores only one such key per prefix.

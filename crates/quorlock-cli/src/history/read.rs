@@ -11,6 +11,7 @@ use quorlock::{Holders, NodeError, Redlock};
 use crate::failure::{Code, Failure, describe_input, is_denied, with_login_advice};
 use crate::history::timeline::{Evidence, Timeline};
 use crate::nodes::slot_name;
+use crate::print::shell_word;
 
 /// A job's timeline, and the reason if it may be incomplete.
 pub(crate) struct Job<'a> {
@@ -116,16 +117,6 @@ fn malformed(name: &str, key: &str, evidence: &Evidence) -> Option<Failure> {
     )))
 }
 
-/// Quotes `name` for a command that the user can paste into a shell. Anything but a plain word uses
-/// `$'...'`, which can express the characters that messages do not print.
-fn shell_word(name: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte);
-    if !name.is_empty() && name.bytes().all(is_plain) {
-        return name.to_owned();
-    }
-    format!("$'{}'", name.as_bytes().escape_ascii())
-}
-
 /// Explains that new jobs are not recorded, if a history with `count` jobs has reached a limit.
 pub(crate) fn limit_notice_for(count: usize) -> Option<String> {
     let (limit, which) = match count {
@@ -134,7 +125,7 @@ pub(crate) fn limit_notice_for(count: usize) -> Option<String> {
         _ => return None,
     };
     Some(format!(
-        "the history has reached its limit of {limit} jobs, so {which} are not recorded; remove some with `quorlock history --forget`"
+        "the history has reached its limit of {limit} jobs, so {which} are not recorded; remove some with `quorlock history --forget NAME`"
     ))
 }
 

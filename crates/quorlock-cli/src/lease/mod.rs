@@ -107,7 +107,7 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
         let request = set_some(request, ttl, LockRequest::ttl);
         let limit = wait.limit().map(|limit| limit.saturating_sub(started.elapsed()));
         let request = set_some(request, limit, LockRequest::wait_for);
-        let lease = match with_progress(redlock, &names, request.into_future()).await {
+        let lease = match with_progress(&cluster, redlock, &names, request.into_future()).await {
             Err(Error::Held { .. }) if wait.no_wait => return Err(Failure::new(Code::Held, "")),
             guard => guard?.into_lease()?,
         };

@@ -175,25 +175,25 @@ pub(crate) fn become_command(mut args: impl Iterator<Item = OsString>) -> Code {
     let error = execute(&mut Command::new(&program));
     if error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error()) {
         // This is a script without a `#!` line. Not every C library falls back to the shell.
-        let _ = execute(Command::new("/bin/sh").arg(find_in_path(&program)));
+        let script = find_program(&program).unwrap_or_else(|| program.clone().into());
+        let _ = execute(Command::new("/bin/sh").arg(script));
     }
     let _ = supervisor.write(&[0]);
-    say(format_args!("{}: {error}", program.display()));
-    match error.kind() {
-        io::ErrorKind::NotFound => Code::NotFound,
-        _ => Code::NotExecutable,
-    }
+    let is_missing = error.kind() == io::ErrorKind::NotFound;
+    let is_command_line = is_missing && program.to_string_lossy().contains([' ', ';', '|', '=']);
+    let hint = if is_command_line { "; to run a command line, use `sh -c 'COMMAND'`" } else { "" };
+    say(format_args!("{}: {error}{hint}", program.display()));
+    if is_missing { Code::NotFound } else { Code::NotExecutable }
 }
 
-/// Looks up a bare program name in `PATH`. Returns `program` unchanged if it contains a slash or is
-/// not found.
-fn find_in_path(program: &OsStr) -> PathBuf {
+/// Returns the executable file that `program` names. A name without a slash is looked up in `PATH`.
+pub(crate) fn find_program(program: &OsStr) -> Option<PathBuf> {
+    let is_executable = |file: &PathBuf| file.is_file() && access(file, Access::EXEC_OK).is_ok();
+    if program.as_encoded_bytes().contains(&b'/') {
+        return Some(PathBuf::from(program)).filter(is_executable);
+    }
     let paths = env::var_os("PATH").unwrap_or_default();
-    let is_name = !program.as_encoded_bytes().contains(&b'/');
-    let mut files = env::split_paths(&paths).map(|directory| directory.join(program));
-    let file =
-        files.find(|file| is_name && file.is_file() && access(file, Access::EXEC_OK).is_ok());
-    file.unwrap_or_else(|| program.into())
+    env::split_paths(&paths).map(|directory| directory.join(program)).find(is_executable)
 }
 
 /// Receives the setup message and installs the command's standard input. The returned socket is
@@ -213,10 +213,11 @@ mod tests {
 
     #[test]
     fn only_bare_program_names_are_looked_up_in_path() {
-        let shell = find_in_path(OsStr::new("sh"));
+        let shell = find_program(OsStr::new("sh")).unwrap();
         assert!(shell.is_absolute() && shell.is_file(), "{}", shell.display());
-        for name in ["./sh", "/bin/sh", "no-such-program"] {
-            assert_eq!(find_in_path(OsStr::new(name)), PathBuf::from(name));
+        assert_eq!(find_program(OsStr::new("/bin/sh")), Some("/bin/sh".into()));
+        for name in ["./sh", "/bin", "no-such-program"] {
+            assert_eq!(find_program(OsStr::new(name)), None);
         }
     }
 }

@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use quorlock::seam::cli::history::Attempt;
 use quorlock::{Error, Holder, Redlock};
 
-use crate::failure::{Code, Failure, describe, describe_status};
-use crate::print::say;
+use crate::failure::{Code, Failure, describe, join_statuses};
+use crate::print::{say, shell_word};
 use crate::run::RunArgs;
 use crate::run::lock::{EventWatcher, reason_to_skip};
 
@@ -49,8 +49,10 @@ async fn find_cause(
         None => false,
     };
     if !is_slow {
+        let words: Vec<_> = args.names.iter().map(|name| shell_word(name)).collect();
         say(format_args!(
-            "{names}: {GAVE_UP}; run `quorlock status` to see whether the holder is stuck"
+            "{names}: {GAVE_UP}; run `quorlock status {}` to see whether the holder is stuck",
+            words.join(" ")
         ));
     }
     Ok(Failure::new(Code::Held, ""))
@@ -60,8 +62,7 @@ async fn find_cause(
 fn unavailable_nodes(redlock: &Redlock) -> Option<String> {
     let mut nodes = redlock.nodes();
     nodes.retain(|(_, status)| !status.may_grant());
-    let list = nodes.iter().map(|(node, status)| format!("{node}: {}", describe_status(status)));
-    let list = list.collect::<Vec<_>>().join("; ");
+    let list = join_statuses(&nodes);
     (!redlock.has_quorum()).then(|| format!(". Failures: {list}"))
 }
 

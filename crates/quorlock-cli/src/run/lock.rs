@@ -1,7 +1,6 @@
 //! Acquires the supervisor's lock and publishes its deadline.
 
-use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use quorlock::seam::cli::job::{Claim, LOOKUP_INTERVAL, Policy, Stage, Steps, claim};
@@ -15,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::{Cluster, set_some};
 use crate::failure::{Code, Failure, cause_of, describe, with_login_advice};
-use crate::print::say;
+use crate::print::{is_stderr_watched, say};
 use crate::run::RunArgs;
 use crate::run::program::program_of;
 use crate::unix::lock_info::DeadlinePublisher;
@@ -312,36 +311,40 @@ pub(crate) fn handle(
     args: &RunArgs,
     events: EventWatcher,
 ) -> Result<Redlock, Error> {
-    let observers = (cluster.observer(), (Warnings::default(), events));
+    let is_quiet = cluster.waives_quarantine() && !args.verbose && !is_stderr_watched();
+    let warnings = Warnings { is_quiet, eviction: Once::new(), old_members: Once::new() };
+    let observers = (cluster.observer(), (warnings, events));
     let builder = cluster.builder().program(program_of(&args.command)).observer(observers);
     set_some(builder, args.ttl, Builder::ttl).build()
 }
 
 /// An observer that warns about servers that can give a job's lock to a second client. It prints
-/// each warning once, although a node repeats its event when it reconnects.
-#[derive(Default)]
-struct Warnings(Mutex<BTreeSet<String>>);
+/// each warning once, for the first node that has the problem.
+struct Warnings {
+    /// Whether `quarantine=off` has accepted a second holder, and cron would email the warnings.
+    is_quiet: bool,
+    eviction: Once,
+    old_members: Once,
+}
 
 impl Observer for Warnings {
     fn observe(&self, event: &Event) {
-        let problem = match event {
-            Event::NodeMayEvict { node, policy, .. } => {
-                format!("{node} may evict locks when its memory is full (policy `{policy}`)")
-            }
-            Event::OldClusterMember { node, version, .. } => {
-                format!("{node} has members that run {version}, which can undo a failover")
-            }
-            _ => return,
-        };
-        self.say_once(format!("{problem}, so the command could run twice; see `quorlock doctor`"));
-    }
-}
-
-impl Warnings {
-    fn say_once(&self, warning: String) {
-        let is_new = self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(warning.clone());
-        if is_new {
-            say(format_args!("{warning}"));
+        match event {
+            _ if self.is_quiet => {}
+            Event::NodeMayEvict { node, policy, .. } => self.eviction.call_once(|| {
+                say(format_args!(
+                    "{node} may evict locks when its memory is full (policy `{policy}`), so the \
+                     command could run twice. If the lock only avoids duplicate work, see \
+                     \"One managed Redis\" in docs/deployment.md; otherwise, run `quorlock doctor`"
+                ));
+            }),
+            Event::OldClusterMember { node, version, .. } => self.old_members.call_once(|| {
+                say(format_args!(
+                    "{node} has members that run {version}, which can undo a failover, so the \
+                     command could run twice; see `quorlock doctor`"
+                ));
+            }),
+            _ => {}
         }
     }
 }

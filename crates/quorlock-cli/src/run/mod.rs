@@ -38,7 +38,6 @@ mod shutdown;
 #[cfg(unix)]
 mod supervisor;
 #[cfg(unix)]
-#[cfg(unix)]
 mod watch;
 
 use std::ffi::OsString;
@@ -102,7 +101,8 @@ pub(crate) struct RunArgs {
     ///
     /// A restarted node refuses to grant locks for a minute (the max_ttl setting). By default, a
     /// job waits for this quarantine if it ends within ten minutes. --wait and --no-wait turn that
-    /// off, except for a Sentinel group or a cluster, where a quarantine follows every failover.
+    /// off, except with --once or --schedule, and for a Sentinel group or a cluster, where a
+    /// quarantine follows every failover.
     /// A quarantine that is caused by a change of max_ttl gets no extra time.
     ///
     /// If this host connects after another host has finished and released the lock, the job runs a
@@ -260,12 +260,28 @@ impl RunArgs {
 #[cfg(unix)]
 pub(crate) fn run(cluster: &ClusterArgs, args: &RunArgs) -> ExitCode {
     crate::config::warn_about_names(&args.names);
+    warn_about_missing_separator(&args.names);
     match args.check().and_then(|()| cluster.resolve()) {
         Ok(resolved) => launcher::run(&resolved, args, &resolved.withheld()),
         Err(error) => {
             say(error);
             Code::Misuse.into()
         }
+    }
+}
+
+/// Warns if the lock names look like `NAME PROGRAM ARGUMENT...`. That happens if our `--` is missing
+/// and the command has its own, as `kubectl exec` does. Such names are valid, so this is no error.
+#[cfg(unix)]
+fn warn_about_missing_separator(names: &[String]) {
+    if let [first, second, _, ..] = names
+        && command::find_program(second.as_ref()).is_some()
+    {
+        say(format_args!(
+            "`{second}` is a program, but is used as a lock name, and only the words after `--` run, \
+             on this host. To run `{second}`, put `--` after `{first}`. To silence this warning, put \
+             another lock name second"
+        ));
     }
 }
 

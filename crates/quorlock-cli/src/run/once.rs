@@ -32,16 +32,16 @@ const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct OnceArgs {
-    /// Skip the command if it has already succeeded for LABEL on any host
+    /// Skip the command if it has already succeeded for RUN_ID on any host
     ///
-    /// LABEL is the run ID, such as a date, a month or a version. If that run has succeeded,
+    /// RUN_ID identifies the run, such as a date, a month or a version. If that run has succeeded,
     /// `quorlock run` does nothing and exits with status 0. If it has not, `quorlock status` exits
     /// with status 1.
     ///
     /// A run succeeds if the command exits with status 0 (see --success-codes), was not interrupted
     /// by a signal, and held the lock throughout. Otherwise, the next host retries it. The nodes
-    /// keep the completion record for 35 days. Never reuse a LABEL.
-    #[arg(long, value_name = "LABEL", value_parser = label, requires = "names")]
+    /// keep the completion record for 35 days. Never reuse a RUN_ID.
+    #[arg(long, value_name = "RUN_ID", value_parser = label, requires = "names")]
     once: Option<String>,
     /// Skip the command if its most recent scheduled run has already succeeded on any host
     ///
@@ -253,7 +253,10 @@ impl CurrentRun {
         } else if is_verbose {
             format!("{names} for `{run}`: skipped: it already succeeded{}", when_and_where(record))
         } else if is_stderr_watched() {
-            text + &when_and_where(record)
+            format!(
+                "{text}{}, so the command was skipped; --force repeats it",
+                when_and_where(record)
+            )
         } else {
             // Print nothing, because cron would email the output.
             String::new()

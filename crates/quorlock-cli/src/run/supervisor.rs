@@ -121,7 +121,8 @@ impl Supervisor {
             yield_now().await;
             Ok(Children::prepare(&command))
         };
-        let ready = tokio::try_join!(biased; self.wait_for_lock(&redlock, &events), prepared);
+        let ready =
+            tokio::try_join!(biased; self.wait_for_lock(cluster, &redlock, &events), prepared);
         let outcome = match ready {
             Ok((granted, children)) => {
                 let lock = Lock::new(granted, events, valid_until);
@@ -151,6 +152,7 @@ impl Supervisor {
     /// Acquires the lock, or returns the outcome if the command must not run.
     async fn wait_for_lock(
         &mut self,
+        cluster: &Cluster,
         redlock: &Redlock,
         events: &EventWatcher,
     ) -> Result<Granted, Outcome> {
@@ -161,7 +163,8 @@ impl Supervisor {
             listener.until_suspended(false).await?;
             let acquired = async {
                 check_not_nested(redlock, &args.locks().concat(), callers).await?;
-                with_progress(redlock, &args.names, acquire_in_time(redlock, args, events)).await
+                let lock = acquire_in_time(redlock, args, events);
+                with_progress(cluster, redlock, &args.names, lock).await
             };
             tokio::select! {
                 biased;

@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use clap::Args;
-use futures::future::{join_all, try_join_all};
+use futures::future::{join, join_all, try_join_all};
 use quorlock::seam::cli::Cause;
 use quorlock::{Error, Holder, Holders, NodeErrorKind, NodeStatus, Redlock, Resources};
 use serde_json::json;
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use self::report::Report;
 use crate::config::{Cluster, ClusterArgs, duration};
 use crate::doctor::refusals;
-use crate::failure::{Code, Failure, cause_of, describe_status, without_node};
+use crate::failure::{Code, Failure, cause_of, describe_status, describe_statuses, without_node};
 use crate::nodes::with_handle;
 use crate::print::{print, print_json, say};
 use crate::run::OnceArgs;
@@ -58,7 +58,9 @@ pub(crate) struct StatusArgs {
 
 pub(crate) fn status(cluster: &ClusterArgs, args: &StatusArgs) -> Result<(), Failure> {
     args.once.check()?;
-    let cluster = cluster.resolve()?.for_reading();
+    let cluster = cluster.resolve()?;
+    let cluster =
+        if args.names.is_empty() { cluster.for_listing_nodes() } else { cluster.for_reading() };
     // `show_nodes` has its own notice.
     let needs_notice = cluster.waives_quarantine() && !args.names.is_empty();
     // A crontab discards only the standard output of a check, and emails everything else.
@@ -98,18 +100,31 @@ pub(crate) async fn show_nodes(
     let refusals = statuses
         .iter()
         .map(|(node, _)| timeout(redlock.time_limit(), refusal(redlock, node, cluster)));
+    let record = cluster.expected_record();
+    let (refusals, notice) = join(join_all(refusals), record.max_ttl_notice(redlock)).await;
+    match notice {
+        Some(notice) if is_json => say(notice),
+        Some(notice) => print(&notice)?,
+        None => {}
+    }
+    // Each JSON object must be complete by itself.
+    let messages = if is_json {
+        statuses.iter().map(|(_, status)| describe_status(status)).collect()
+    } else {
+        describe_statuses(&statuses)
+    };
     let quarantine = if cluster.waives_quarantine() { "off" } else { "on" };
     let mut granting = 0;
-    let nodes = statuses.iter().zip(cluster.access());
-    for (((node, node_status), access), refusal) in nodes.zip(join_all(refusals).await) {
+    let nodes = statuses.iter().zip(cluster.access()).zip(messages);
+    for ((((node, node_status), access), message), refusal) in nodes.zip(refusals) {
         let why = match node_status {
             _ if node_status.may_grant() => {
                 refusal.unwrap_or_else(|_| Some(NodeErrorKind::NoAnswer.to_string()))
             }
             NodeStatus::Down(_) if access.address.to_string() != *node => {
-                Some(format!("{}; its address is {}", describe_status(node_status), access.address))
+                Some(format!("{message}; its address is {}", access.address))
             }
-            other => Some(describe_status(other)),
+            _ => Some(message),
         };
         granting += usize::from(why.is_none());
         let status = why.unwrap_or_else(|| node_status.to_string());

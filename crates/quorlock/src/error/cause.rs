@@ -34,14 +34,13 @@ pub enum Cause {
     Denied,
     /// The operating system has denied access to a socket or a file.
     DeniedByOs,
-    /// The server's certificate is for another host name.
-    CertificateForOtherName,
     /// The server has aborted the TLS handshake, usually because of the client's certificate.
     TlsAlert,
-    /// The server's certificate has expired.
-    CertificateExpired,
-    /// The server's certificate is not trusted for another reason.
-    CertificateUntrusted,
+    /// The client has rejected the server's certificate.
+    BadCertificate {
+        /// Says what to do about it.
+        advice: &'static str,
+    },
     /// The server appears to require TLS although the URL does not use it, or the reverse.
     WrongScheme,
     /// The DNS lookup of the host name is taking too long.
@@ -111,8 +110,8 @@ pub enum Cause {
     },
     /// The node's membership record has other settings than this client.
     Mismatch {
-        /// Describes the first setting that differs.
-        difference: String,
+        /// Says what to do about it.
+        advice: String,
     },
 }
 
@@ -223,16 +222,11 @@ impl Cause {
 
     #[cfg(feature = "_tls")]
     fn of_tls_error(error: &TlsError) -> Option<Self> {
-        use CertificateError::{Expired, ExpiredContext, NotValidForName, NotValidForNameContext};
         match error {
             TlsError::AlertReceived(_) => Some(Self::TlsAlert),
-            TlsError::InvalidCertificate(Expired | ExpiredContext { .. }) => {
-                Some(Self::CertificateExpired)
+            TlsError::InvalidCertificate(error) => {
+                Some(Self::BadCertificate { advice: certificate_advice(error) })
             }
-            TlsError::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }) => {
-                Some(Self::CertificateForOtherName)
-            }
-            TlsError::InvalidCertificate(_) => Some(Self::CertificateUntrusted),
             _ => None,
         }
     }
@@ -256,6 +250,37 @@ impl Cause {
     /// Returns an error that has this cause and is displayed as `text`.
     pub(crate) fn described_as(self, text: impl Into<String>) -> Detail {
         Detail { text: text.into(), cause: Some(self) }
+    }
+}
+
+/// Returns the remedy for a server certificate that the client has rejected.
+#[cfg(feature = "_tls")]
+fn certificate_advice(error: &CertificateError) -> &'static str {
+    use CertificateError::{
+        BadSignature, Expired, ExpiredContext, NotValidForName, NotValidForNameContext,
+        NotValidYet, NotValidYetContext, UnknownIssuer,
+    };
+    const REISSUE: &str = "reissue the server's certificate with `CA:FALSE` and a subject \
+        alternative name; see \"Use your own certificates\" in docs/servers.md";
+    match error {
+        Expired | ExpiredContext { .. } => {
+            "if this host's clock is right, follow \"Renew certificates\" in docs/servers.md"
+        }
+        NotValidYet | NotValidYetContext { .. } => {
+            "correct this host's clock, or wait until the certificate is valid"
+        }
+        // No name can match such a certificate, because rustls ignores the common name.
+        NotValidForNameContext { presented, .. } if presented.is_empty() => REISSUE,
+        NotValidForName | NotValidForNameContext { .. } => {
+            "if this is the right server, set the URL parameter `tls_server_name` to a name in its \
+             certificate"
+        }
+        UnknownIssuer | BadSignature => {
+            "set `tls_roots` to the CA certificate that signed the server's certificate; if your \
+             provider publishes none, the URL parameter `skip_verify=true` turns off verification, \
+             which lets anyone on the network impersonate the server"
+        }
+        _ => REISSUE,
     }
 }
 
@@ -335,15 +360,23 @@ mod tests {
     #[cfg(feature = "_tls")]
     fn a_tls_error_is_found_inside_an_error_of_the_redis_client() {
         use tokio_rustls::rustls::AlertDescription;
-        let certificate = TlsError::InvalidCertificate;
-        for (error, expected) in [
-            (TlsError::AlertReceived(AlertDescription::CertificateRequired), Cause::TlsAlert),
-            (certificate(CertificateError::Expired), Cause::CertificateExpired),
-            (certificate(CertificateError::NotValidForName), Cause::CertificateForOtherName),
-            (certificate(CertificateError::UnknownIssuer), Cause::CertificateUntrusted),
-        ] {
+        let cause = |error: TlsError| {
             let error = redis::RedisError::from(io::Error::new(io::ErrorKind::InvalidData, error));
-            assert_eq!(Cause::of_error(&error), Some(expected));
+            Cause::of_error(&error)
+        };
+        let alert = TlsError::AlertReceived(AlertDescription::CertificateRequired);
+        assert_eq!(cause(alert), Some(Cause::TlsAlert));
+        for (error, expected) in [
+            (CertificateError::Expired, "Renew certificates"),
+            (CertificateError::NotValidYet, "correct this host's clock"),
+            (CertificateError::NotValidForName, "`tls_server_name`"),
+            (CertificateError::UnknownIssuer, "`tls_roots`"),
+            (CertificateError::InvalidPurpose, "reissue"),
+        ] {
+            let Some(Cause::BadCertificate { advice }) = cause(error.into()) else {
+                panic!("no advice with {expected}");
+            };
+            assert!(advice.contains(expected), "{advice}");
         }
     }
 }

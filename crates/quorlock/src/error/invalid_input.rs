@@ -109,7 +109,7 @@ pub enum InvalidInput {
     },
     /// `hold_at_least` is longer than the handle's `max_ttl` allows a node to keep a lock.
     #[error(
-        "a `hold_at_least` of {hold_at_least:?} is too long: use at most {longest:?}, or increase `max_ttl` on all clients"
+        "a `hold_at_least` of {hold_at_least:?} is too long: use at most {longest:?}, or use `run_job` to keep a job from running twice"
     )]
     HoldAtLeastTooLong {
         /// The `hold_at_least` that was requested.

@@ -103,8 +103,8 @@ pub enum Error {
     /// clients still hold. It is kept from granting new locks until those have expired, which is
     /// called quarantine. Locks that are already held are still renewed. Try again after `ends_in`.
     #[error(
-        "{resources} cannot be locked for another {ends_in:.1?}: too many nodes are in quarantine, usually after a start, flush or failover. Try again then{}{}",
-        waiver_hint(failures),
+        "{resources} cannot be locked for another {ends_in:.1?}: too many nodes are in quarantine, {}{}",
+        explain_quarantine(failures),
         failures_suffix(failures)
     )]
     #[non_exhaustive]
@@ -286,8 +286,9 @@ pub enum Error {
     /// already grant locks, wait instead. Each node starts granting locks at most `max_ttl` after
     /// the first client connects to it.
     #[error(
-        "{}cannot bootstrap: every node must be new and reachable. Fix any unreachable nodes. If a node is already in use, wait for `max_ttl` to elapse instead{}",
+        "{}cannot bootstrap: every node must be new and reachable{}{}",
         leading_causes(failures),
+        bootstrap_advice(failures),
         failures_suffix(failures)
     )]
     #[non_exhaustive]
@@ -424,6 +425,27 @@ pub(crate) fn rules_out_quorum(failures: &[NodeError], needed: usize, total: usi
 /// Returns `true` if at least one of the nodes failed because it is in quarantine.
 pub(crate) fn any_quarantined(failures: &[NodeError]) -> bool {
     failures.iter().any(|error| error.kind() == NodeErrorKind::Quarantined)
+}
+
+/// Returns the next step after a failed bootstrap, unless a node's own failure gives it.
+fn bootstrap_advice(failures: &[NodeError]) -> &'static str {
+    if failures.iter().any(|error| error.kind().is_config_problem()) {
+        ""
+    } else if failures.is_empty() || failures.iter().any(|it| it.kind() == NodeErrorKind::InUse) {
+        ". Some nodes may already be in use, so wait for `max_ttl` to elapse instead"
+    } else {
+        ". Try again when every node is available"
+    }
+}
+
+/// Returns the reason for a quarantine, and what to do about it.
+fn explain_quarantine(failures: &[NodeError]) -> String {
+    if failures.iter().any(|error| error.failure().is_caused_by(&Cause::MaxTtlChanging)) {
+        return "because their `max_ttl` is changing. If that is not intended, follow \
+                \"Undo an accidental change\" in docs/maintenance.md"
+            .to_owned();
+    }
+    format!("usually after a start, flush or failover. Try again then{}", waiver_hint(failures))
 }
 
 /// Mentions `quarantine=off` if every node in quarantine is local, as it is during development.

@@ -98,18 +98,32 @@ pub fn failure_of(error: &NodeError) -> &Failure {
 }
 
 /// Formats `failures` as one line that includes the cause of each. Nodes that failed in the same way
-/// are listed together.
+/// are listed together, and each piece of advice appears once, after the last node that it applies to.
 pub fn join_failures(failures: &[NodeError]) -> String {
-    let mut groups: Vec<(Vec<&str>, String)> = Vec::new();
+    struct Group<'a> {
+        nodes: Vec<&'a str>,
+        problem: String,
+        advice: Option<String>,
+    }
+    let mut groups: Vec<Group<'_>> = Vec::new();
     for error in failures {
-        let text = error.failure.to_string();
-        match groups.iter_mut().find(|(_, other)| *other == text) {
-            Some((nodes, _)) => nodes.push(error.node()),
-            None => groups.push((vec![error.node()], text)),
+        let problem = error.failure.problem();
+        let advice = error.failure.advice();
+        match groups.iter_mut().find(|it| it.problem == problem && it.advice == advice) {
+            Some(group) => group.nodes.push(error.node()),
+            None => groups.push(Group { nodes: vec![error.node()], problem, advice }),
         }
     }
-    let groups = groups.iter().map(|(nodes, text)| format!("{}: {text}", nodes.join(", ")));
-    groups.collect::<Vec<_>>().join("; ")
+    let mut entries = Vec::new();
+    for (index, Group { nodes, problem, advice }) in groups.iter().enumerate() {
+        let nodes = nodes.join(", ");
+        let is_repeated = groups.iter().skip(index + 1).any(|later| later.advice == *advice);
+        entries.push(match advice {
+            Some(advice) if !is_repeated => format!("{nodes}: {problem}: {advice}"),
+            _ => format!("{nodes}: {problem}"),
+        });
+    }
+    entries.join("; ")
 }
 
 /// A string or an error that explains a [`Failure`].
@@ -395,6 +409,31 @@ impl Failure {
     pub fn reason(&self) -> String {
         self.source.as_ref().map_or_else(|| self.kind.to_string(), ToString::to_string)
     }
+
+    /// Returns the kind and the details of the failure.
+    fn problem(&self) -> String {
+        match &self.source {
+            Some(source) => format!("{} ({source})", self.kind),
+            None => self.kind.to_string(),
+        }
+    }
+
+    /// Returns what to do about the failure, if its cause determines that.
+    fn advice(&self) -> Option<String> {
+        Some(match self.cause()? {
+            Cause::PasswordRequired => PASSWORD_REQUIRED_HINT.to_owned(),
+            Cause::WrongPassword => WRONG_PASSWORD_HINT.to_owned(),
+            Cause::CrossSlot => format!(
+                "give all clients a `prefix` with a hash tag, such as `{EXAMPLE_PREFIX}`, which \
+                 keeps all keys in one slot"
+            ),
+            Cause::RuntimeBlocked | Cause::RuntimeEnded => RUNTIME_HINT.to_owned(),
+            Cause::BadCertificate { advice } => advice.to_owned(),
+            Cause::Mismatch { advice } => advice,
+            cause if cause.is_denied_by_acl() => ACL_HINT.to_owned(),
+            _ => return None,
+        })
+    }
 }
 
 impl From<NodeErrorKind> for Failure {
@@ -405,20 +444,9 @@ impl From<NodeErrorKind> for Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.kind.fmt(f)?;
-        let Some(source) = &self.source else { return Ok(()) };
-        write!(f, " ({source})")?;
-        let hint = match self.cause() {
-            Some(Cause::PasswordRequired) => PASSWORD_REQUIRED_HINT,
-            Some(Cause::WrongPassword) => WRONG_PASSWORD_HINT,
-            Some(Cause::CrossSlot) => &format!(
-                "give all clients a `prefix` with a hash tag, such as `{EXAMPLE_PREFIX}`, which \
-                 keeps all keys in one slot"
-            ),
-            Some(Cause::RuntimeBlocked | Cause::RuntimeEnded) => RUNTIME_HINT,
-            Some(cause) if cause.is_denied_by_acl() => ACL_HINT,
-            _ => return Ok(()),
-        };
-        write!(f, ": {hint}")
+        match self.advice() {
+            Some(advice) => write!(f, "{}: {advice}", self.problem()),
+            None => f.write_str(&self.problem()),
+        }
     }
 }

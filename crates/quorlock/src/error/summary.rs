@@ -59,7 +59,7 @@ pub(super) fn leading_causes(failures: &[NodeError]) -> String {
 /// Describes the configuration problem that `error` shows, if it shows one.
 fn cause(error: &NodeError) -> Option<&'static str> {
     if error.kind() == NodeErrorKind::ConfigMismatch {
-        return Some("other clients use a different node list or `max_ttl`");
+        return Some("the nodes have recorded a different node list or `max_ttl`");
     }
     let description = match error.failure().cause() {
         Some(Cause::PasswordRequired | Cause::WrongPassword) => "authentication failed",
@@ -67,12 +67,7 @@ fn cause(error: &NodeError) -> Option<&'static str> {
         Some(Cause::KeyDenied | Cause::CommandDenied(_) | Cause::Denied | Cause::DeniedByOs) => {
             "permission denied"
         }
-        Some(
-            Cause::CertificateForOtherName
-            | Cause::TlsAlert
-            | Cause::CertificateExpired
-            | Cause::CertificateUntrusted,
-        ) => "the TLS handshake failed",
+        Some(Cause::TlsAlert | Cause::BadCertificate { .. }) => "the TLS handshake failed",
         Some(Cause::WrongScheme) => "the URL scheme may not match the server's TLS setting",
         Some(Cause::RuntimeBlocked) => "the handle's runtime was blocked",
         Some(Cause::RuntimeEnded) => "the handle's runtime has shut down",

@@ -19,26 +19,38 @@ const USED_DIRECTLY: &str = "its membership record is from clients that connect 
 const USED_AS_GROUP: &str =
     "its membership record is from clients that use this server as the primary of a group";
 
-/// The sorted names of all nodes.
-#[derive(Clone, PartialEq, Eq)]
+const CHANGE_NODES: &str =
+    "follow \"Change the list of nodes or `max_ttl`\" in docs/maintenance.md";
+const CHANGE_MAX_TTL: &str = "follow \"Change only `max_ttl`\" in docs/maintenance.md";
+const UNDO_MAX_TTL: &str = "follow \"Undo an accidental change\" in docs/maintenance.md";
+const SWITCH_TO_GROUP: &str = "follow \"Switch to a group's URL\" in docs/sentinel-and-cluster.md";
+
+/// The names of all nodes, in the order of their URLs.
+#[derive(Clone)]
 pub(crate) struct Membership(Vec<String>);
 
 impl Membership {
-    /// Validates and sorts the names.
+    /// Validates the names.
     ///
     /// # Errors
     ///
     /// Fails if a name is empty, too long or listed twice.
     pub(crate) fn new(names: impl IntoIterator<Item = String>) -> Result<Self, InvalidInput> {
-        let mut names: Vec<String> = names.into_iter().collect();
+        let names: Vec<String> = names.into_iter().collect();
         if let Some(name) = names.iter().find(|name| !is_valid_name(name)) {
             return Err(InvalidInput::NodeName { name: name.clone() });
         }
-        names.sort_unstable();
-        match names.windows(2).find(|pair| pair[0] == pair[1]) {
-            Some(pair) => Err(InvalidInput::DuplicateNode { node: pair[0].clone() }),
-            None => Ok(Self(names)),
+        let membership = Self(names);
+        if let Some(pair) = membership.sorted().windows(2).find(|pair| pair[0] == pair[1]) {
+            return Err(InvalidInput::DuplicateNode { node: pair[0].to_owned() });
         }
+        Ok(membership)
+    }
+
+    fn sorted(&self) -> Vec<&str> {
+        let mut names: Vec<_> = self.0.iter().map(String::as_str).collect();
+        names.sort_unstable();
+        names
     }
 
     pub(crate) fn is_single(&self) -> bool {
@@ -50,11 +62,11 @@ fn is_valid_name(name: &str) -> bool {
     (1..=crate::error::invalid_input::MAX_NODE_NAME_BYTES).contains(&name.len())
 }
 
-/// Formats the names as a comma-separated list, as they appear in the membership record. Commas,
+/// Formats the names as a sorted, comma-separated list, as they appear in the membership record. Commas,
 /// percent signs, whitespace and control characters within a name are percent-encoded.
 impl fmt::Display for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, name) in self.0.iter().enumerate() {
+        for (i, name) in self.sorted().into_iter().enumerate() {
             f.write_str(if i == 0 { "" } else { "," })?;
             for char in name.chars() {
                 match char {
@@ -113,14 +125,9 @@ impl ExpectedMembership {
     /// Returns the failure for a node that gets no record, because the node `other` has a `record` with
     /// a different list of nodes.
     pub(crate) fn conflict(&self, other: &str, record: &str) -> Failure {
-        let difference = self.list_difference(recorded_nodes(record).unwrap_or_default()).what;
-        let message = format!(
-            "it is empty, and {other} records a different list: if no client uses that list any \
-             more, wait for its locks to expire and run `DEL '{}'` there",
-            self.record_key
-        );
-        let detail = Cause::Mismatch { difference }.described_as(message);
-        Failure::with_source(NodeErrorKind::ConfigMismatch, detail)
+        let advice = self.list_difference(recorded_nodes(record).unwrap_or_default()).advice;
+        let what = format!("it is empty, and {other} records a different list");
+        Difference { what, advice }.into_failure()
     }
 
     /// Compares a record's list of `nodes` with this client's.
@@ -128,11 +135,31 @@ impl ExpectedMembership {
         let own_nodes = self.nodes.to_string();
         let own: Vec<&str> = own_nodes.split(',').collect();
         let recorded: Vec<&str> = nodes.split(',').collect();
-        let mut fix = "the same URLs or `node_names`".to_owned();
-        if own.len() == recorded.len() {
-            fix += &format!(" (if these are the same servers, set `node_names` to `{nodes}`)");
-        }
-        Difference { what: list_difference(&own, &recorded), fix }
+        let advice = if own.len() == recorded.len() {
+            format!(
+                "if the same servers have new addresses, or the old ones have stopped for good, set \
+                 `node_names` to {}; otherwise, {CHANGE_NODES}",
+                self.suggested_names(&recorded)
+            )
+        } else {
+            format!("use the recorded list, or {CHANGE_NODES}")
+        };
+        Difference { what: list_difference(&own, &recorded), advice }
+    }
+
+    /// Describes the value of `node_names` that gives this client's nodes their `recorded` names.
+    /// That setting is positional, so its value is known only if a single name differs.
+    fn suggested_names(&self, recorded: &[&str]) -> String {
+        // The other escapes stand for characters that a list in a message cannot show.
+        let decode = |name: &&str| name.replace("%20", " ").replace("%25", "%");
+        let recorded: Vec<String> = recorded.iter().map(decode).collect();
+        let own = &self.nodes.0;
+        let missing: Vec<_> = recorded.iter().filter(|name| !own.contains(name)).collect();
+        let [missing] = missing[..] else {
+            return format!("the names {}, in the order of your URLs", recorded.join(", "));
+        };
+        let names = own.iter().map(|name| if recorded.contains(name) { name } else { missing });
+        format!("`{}`", names.cloned().collect::<Vec<_>>().join(","))
     }
 
     /// Returns the record's `max_ttl`, in milliseconds, if that is the only setting in which the
@@ -150,58 +177,53 @@ impl ExpectedMembership {
 
     /// Returns the failure for a record that differs from this client's configuration.
     ///
-    /// The message lists only the nodes that differ. It first suggests configuring all clients
-    /// alike, and then offers `instead` as an alternative. The default alternative is the manual's
-    /// procedure for changing the settings.
-    pub(crate) fn mismatch(&self, record: &str, instead: Option<&str>) -> Failure {
-        let failure = |difference: String, message: String| {
-            let detail = Cause::Mismatch { difference }.described_as(message);
-            Failure::with_source(NodeErrorKind::ConfigMismatch, detail)
-        };
-        let Some(differences) = self.differences(record) else {
-            let shown: String =
-                record.chars().take(MAX_SHOWN).flat_map(char::escape_debug).collect();
-            let message = format!(
-                "its membership record cannot be parsed and may be from a newer version of quorlock: {shown}"
-            );
-            return failure(message.clone(), message);
-        };
-        let mut advice = Vec::new();
-        for Difference { what, fix } in &differences {
-            advice.push(format!("{what}: give all clients {fix}"));
+    /// If only `max_ttl` differs, `remedy` replaces the usual advice on how to change it.
+    pub(crate) fn mismatch(&self, record: &str, remedy: Option<&str>) -> Failure {
+        if let Some(difference) = self.difference(record, remedy) {
+            return difference.into_failure();
         }
-        let alternative = instead.unwrap_or("see docs/maintenance.md to change them");
-        let message = format!("{}; or {alternative}", advice.join("; "));
-        let first = differences.into_iter().next().map(|difference| difference.what);
-        failure(first.unwrap_or_default(), message)
+        let shown: String = record.chars().take(MAX_SHOWN).flat_map(char::escape_debug).collect();
+        let what = format!("its membership record cannot be parsed: {shown}");
+        let advice = "if a newer version of quorlock wrote it, upgrade this client; otherwise, follow \
+                      \"Correct a wrong membership record\" in docs/maintenance.md";
+        Difference { what, advice: advice.to_owned() }.into_failure()
     }
 
     /// Compares a record with this client's configuration. Returns `None` if it cannot be parsed.
-    fn differences(&self, record: &str) -> Option<Vec<Difference>> {
+    fn difference(&self, record: &str, remedy: Option<&str>) -> Option<Difference> {
         // `join.lua` defines the format of the record.
         let fields: Vec<&str> = record.split(' ').collect();
-        let [version, _, _, max_ttl, nodes, ..] = fields[..] else { return None };
-        let mut differences = Vec::new();
-        let own_ttl = self.max_ttl.as_millis().to_string();
-        if max_ttl != own_ttl {
-            let what =
-                format!("`max_ttl` is {own_ttl} ms here and {max_ttl} ms in its membership record");
-            differences.push(Difference { what, fix: "the same value".to_owned() });
-        }
-        if self.is_group && version == "1" {
-            differences.push(Difference {
-                what: USED_DIRECTLY.to_owned(),
-                fix: "the same URLs".to_owned(),
-            });
+        let [version @ ("1" | "2"), _, _, max_ttl, nodes, ..] = fields[..] else { return None };
+        let in_max_ttl = self.max_ttl_difference(max_ttl.parse().ok()?, remedy);
+        let mut difference = if self.is_group && version == "1" {
+            Difference { what: USED_DIRECTLY.to_owned(), advice: SWITCH_TO_GROUP.to_owned() }
         } else if !self.is_group && version == "2" {
-            differences.push(Difference {
-                what: USED_AS_GROUP.to_owned(),
-                fix: "the group's URL".to_owned(),
-            });
+            let advice = "give all clients the group's URL".to_owned();
+            Difference { what: USED_AS_GROUP.to_owned(), advice }
         } else if !self.accepts_names(nodes) {
-            differences.push(self.list_difference(nodes));
+            self.list_difference(nodes)
+        } else {
+            return in_max_ttl;
+        };
+        if let Some(Difference { what, .. }) = in_max_ttl {
+            difference.what += &format!(", and {what}");
         }
-        Some(differences)
+        Some(difference)
+    }
+
+    /// Compares a record's `max_ttl`, which is in milliseconds, with this client's.
+    fn max_ttl_difference(&self, recorded: u64, remedy: Option<&str>) -> Option<Difference> {
+        let own = self.max_ttl;
+        if own.as_millis() == u128::from(recorded) {
+            return None;
+        }
+        let recorded = Duration::from_millis(recorded);
+        let what = format!("`max_ttl` is {own:?} here and {recorded:?} in its membership record");
+        let mut advice = format!("use the recorded value, or {}", remedy.unwrap_or(CHANGE_MAX_TTL));
+        if recorded > own {
+            advice = format!("if it was raised by accident, {UNDO_MAX_TTL}; otherwise, {advice}");
+        }
+        Some(Difference { what, advice })
     }
 }
 
@@ -212,11 +234,17 @@ fn recorded_nodes(record: &str) -> Option<&str> {
     Some(nodes)
 }
 
-/// One setting in which a membership record differs from this client's configuration.
+/// How a membership record differs from this client's configuration, and what to do about it.
 struct Difference {
     what: String,
-    /// What all clients must be given.
-    fix: String,
+    advice: String,
+}
+
+impl Difference {
+    fn into_failure(self) -> Failure {
+        let detail = Cause::Mismatch { advice: self.advice }.described_as(self.what);
+        Failure::with_source(NodeErrorKind::ConfigMismatch, detail)
+    }
 }
 
 /// Describes how this client's node list differs from the list in a membership record.
@@ -271,8 +299,8 @@ mod tests {
 
     #[test]
     fn the_order_of_the_nodes_does_not_matter_and_their_names_do() {
-        assert_eq!(of(&["b", "a"]), of(&["a", "b"]));
-        assert_ne!(of(&["a", "b"]), of(&["a", "b", "c"]));
+        assert_eq!(of(&["b", "a"]).to_string(), of(&["a", "b"]).to_string());
+        assert_ne!(of(&["a", "b"]).to_string(), of(&["a", "b", "c"]).to_string());
         assert_eq!(of(&["b:1/0", "a:1/0"]).to_string(), "a:1/0,b:1/0");
     }
 
@@ -303,39 +331,44 @@ mod tests {
             eviction: Eviction::Warn,
             is_group: false,
         };
-        for (record, expected) in [
+        for (record, reason, advice) in [
             (
-                "1 run:id 5 60000 127.0.0.1:7001/0,b:1/0",
-                "this client lists localhost:7001/0 instead of 127.0.0.1:7001/0: \
-                 give all clients the same URLs or `node_names` (if these are the same servers, \
-                 set `node_names` to `127.0.0.1:7001/0,b:1/0`)",
+                "1 run:id 5 60000 b:1/0,my%20node",
+                "this client lists localhost:7001/0 instead of my%20node",
+                "set `node_names` to `my node,b:1/0`;",
             ),
             (
-                "1 run:id 5 60000 b:1/0",
-                "earlier clients did not list localhost:7001/0: \
-                 give all clients the same URLs or `node_names`",
+                "1 run:id 5 60000 x,y",
+                "this client lists b:1/0,localhost:7001/0 instead of x,y",
+                "set `node_names` to the names x, y, in the order of your URLs;",
+            ),
+            (
+                "1 run:id 5 30000 b:1/0",
+                "earlier clients did not list localhost:7001/0, and `max_ttl` is 60s here and 30s \
+                 in its membership record",
+                CHANGE_NODES,
             ),
             (
                 "1 run:id 5 60000 b:1/0,c:1/0,localhost:7001/0",
-                "this client does not list c:1/0: give all clients the same URLs or `node_names`",
+                "this client does not list c:1/0",
+                CHANGE_NODES,
             ),
             (
                 "1 run:id 5 30000 b:1/0,localhost:7001/0",
-                "`max_ttl` is 60000 ms here and 30000 ms in its membership record: give all clients the same value",
+                "`max_ttl` is 60s here and 30s in its membership record",
+                CHANGE_MAX_TTL,
             ),
             (
-                "2\nx",
-                "its membership record cannot be parsed and may be from a newer version of quorlock: 2\\nx",
+                "1 run:id 5 90000 b:1/0,localhost:7001/0",
+                "`max_ttl` is 60s here and 90s in its membership record",
+                UNDO_MAX_TTL,
             ),
+            ("2\nx", "its membership record cannot be parsed: 2\\nx", "upgrade this client"),
+            ("3 a 5 6 b", "its membership record cannot be parsed: 3 a 5 6 b", "upgrade"),
         ] {
-            let remedy = "; or see docs/maintenance.md to change them";
-            let mismatch = membership.mismatch(record, None).reason();
-            assert_eq!(mismatch.strip_suffix(remedy).unwrap_or(&mismatch), expected);
-            let difference = expected.split(": give all clients").next().unwrap().to_owned();
-            assert!(
-                membership.mismatch(record, None).is_caused_by(&Cause::Mismatch { difference })
-            );
-            assert_eq!(mismatch.ends_with(remedy), record.starts_with("1 "), "{mismatch}");
+            let mismatch = membership.mismatch(record, None);
+            assert_eq!(mismatch.reason(), reason);
+            assert!(mismatch.to_string().contains(advice), "{mismatch}");
         }
     }
 

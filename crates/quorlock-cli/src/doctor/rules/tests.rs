@@ -43,6 +43,7 @@ fn cluster(nodes: usize) -> Facts {
         has_durable_nodes: false,
         request_timeout: Duration::from_millis(500),
         ttl: Duration::from_secs(10),
+        max_ttl: Duration::from_secs(60),
     }
 }
 
@@ -81,7 +82,7 @@ fn fault(kind: NodeErrorKind, message: &str) -> Fault {
     let details = message.split_once(" (").and_then(|(_, rest)| rest.rsplit_once(')'));
     let details = details.map_or(message, |(details, _)| details).to_owned();
     let cause = match kind {
-        ConfigMismatch => Some(Cause::Mismatch { difference: DIFFERENCE.to_owned() }),
+        ConfigMismatch => Some(Cause::Mismatch { advice: "use the recorded value".to_owned() }),
         _ => Cause::of_reply(&details),
     };
     Fault { kind, cause, message: message.to_owned(), details }
@@ -206,11 +207,9 @@ fn an_unusable_node_is_an_error_only_without_a_quorum() {
 }
 
 /// The message for a node whose membership record has a different `max_ttl`.
-const MISMATCH: &str = "configuration mismatch (`max_ttl` is 30000 ms here and 60000 ms in its \
-     membership record: give all clients the same value; or stop the other clients and wait for \
-     their locks to expire)";
-
-const DIFFERENCE: &str = "`max_ttl` is 30000 ms here and 60000 ms in its membership record";
+const MISMATCH: &str = "configuration mismatch (`max_ttl` is 30s here and 60s in its membership \
+     record): use the recorded value";
+const DIFFERENCE: &str = "`max_ttl` is 30s here and 60s in its membership record";
 
 /// Errors as `NodeStatus` displays them, each with the expected rule and a part of its fix.
 const NODE_ERRORS: [(NodeErrorKind, &str, &str, &str); 17] = [
@@ -227,7 +226,7 @@ const NODE_ERRORS: [(NodeErrorKind, &str, &str, &str); 17] = [
         "same-server",
         "a different server",
     ),
-    (ConfigMismatch, MISMATCH, "mismatch", "DEL 'quorlock:marker:app:'"),
+    (ConfigMismatch, MISMATCH, "mismatch", "Correct a wrong membership record"),
     (
         Misconfigured,
         "misconfigured (NOAUTH Authentication required.): set a username and password in the \
@@ -316,12 +315,11 @@ fn a_mismatch_shows_the_difference_without_the_advice_from_the_library() {
 fn the_fix_for_a_tls_error_names_the_relevant_setting() {
     let (roots, file) = ("set `tls_roots`", "`tls_roots`, `tls_certificate` or `tls_key`");
     for (cause, setting) in [
-        (Some(Cause::CertificateUntrusted), roots),
+        (Some(Cause::BadCertificate { advice: "renew it" }), "renew it"),
         (Some(Cause::NoTrustedRoots), roots),
         (Some(Cause::TlsAlert), "`tls_certificate` and `tls_key`"),
-        (Some(Cause::CertificateExpired), "renew"),
-        (Some(Cause::CertificateForOtherName), "`?tls_server_name=`"),
         (Some(Cause::TlsFile), file),
+        (Some(Cause::WrongScheme), "`rediss://`"),
         (None, "start the server"),
     ] {
         let message = format!("not connected (cannot load TLS file expired/ca.crt: {cause:?})");

@@ -16,7 +16,7 @@ use crate::environment::isolated;
 const JOB: &str =
     "mkdir held || echo overlap >>log; echo $QUORLOCK_ONCE >>log; sleep 0.1; rmdir held";
 
-fn cli(urls: &str, args: &[&str]) -> Command {
+pub(super) fn cli(urls: &str, args: &[&str]) -> Command {
     let mut command = quorlock(urls, args);
     command.envs([
         ("QUORLOCK_TTL", "3s"),
@@ -96,12 +96,17 @@ fn port(server: &Server) -> String {
     server.url().rsplit(':').next().unwrap_or_default().to_owned()
 }
 
+/// Returns the shell commands under a heading of the manual.
+pub(super) fn listings(page: &str, heading: &str) -> String {
+    let (_, rest) = page.split_once(&format!("# {heading}\n")).expect("the heading exists");
+    let section = rest.split("\n##").next().unwrap_or_default();
+    section.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect()
+}
+
 /// Runs the commands in the section "Move from one server to three".
 fn copy_records_and_delete_the_old_list(servers: &[Server; 3]) {
     let page = manual_page("maintenance.md");
-    let mut listings = page.split("```sh\n").filter_map(|rest| rest.split("```").next()).skip(1);
-    let mut script =
-        listings.find(|it| it.contains("MIGRATE")).expect("the listing exists").to_owned();
+    let mut script = listings(page, "Move from one server to three");
     for (host, server) in ["redis-a", "redis-b", "redis-c"].iter().zip(servers) {
         script = script.replace(&format!("{host}:6379"), &format!("127.0.0.1:{}", port(server)));
     }
@@ -138,9 +143,12 @@ fn no_job_overlaps_or_repeats_in_a_move_to_a_new_address() {
         });
         drop(old);
         new.run(&["REPLICAOF", "NO", "ONE"]);
+        new.run(&["DEL", "quorlock:marker:"]);
         hosts.await_successes();
         assert!(hosts.start(0, 0));
     });
+    let record: String = new.query(&["GET", "quorlock:marker:"]).unwrap();
+    assert!(record.ends_with(&format!(":{}/0", new.port)), "{record}");
 }
 
 #[test]

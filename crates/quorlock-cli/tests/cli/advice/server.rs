@@ -45,8 +45,8 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts a server with the default settings plus `config`. Returns `None` if no server is
-    /// installed.
+    /// Starts a server with the default settings plus `config`. In it, `$PORT` stands for the server's
+    /// port. Returns `None` if no server is installed.
     pub(crate) fn start(config: &str) -> Option<Self> {
         let directory = tempfile::tempdir().unwrap();
         let mut server = Self { program: program()?, directory, port: 0, child: None };
@@ -56,6 +56,7 @@ impl Server {
             server.port = free_loopback().unwrap().port();
             let (port, directory) = (server.port, server.path().display());
             let base = format!("port {port}\nbind 127.0.0.1\ndir {directory}\n");
+            let config = config.replace("$PORT", &port.to_string());
             let config = format!("{base}repl-diskless-sync-delay 0\n{config}\n");
             fs::write(server.path().join("redis.conf"), config).unwrap();
             if server.launch() {

@@ -95,13 +95,27 @@ fn doctor_reports_another_max_ttl_and_does_not_change_it() {
 
 #[test]
 fn run_warns_once_about_a_server_that_may_evict_its_lock() {
-    let nodes = Nodes::with(1, "");
+    let nodes = Nodes::with(3, "");
     let run = || succeeds(&mut nodes.run(["a", "--", "true"]));
     assert_eq!(run(), "");
     nodes.enable_eviction();
     let warning = run();
     assert_eq!(warning.lines().count(), 1, "{warning}");
     assert!(warning.contains("may evict locks") && warning.contains("allkeys-lru"), "{warning}");
+}
+
+#[test]
+fn quarantine_off_silences_the_warning_about_eviction_under_cron() {
+    let nodes = Nodes::with(1, "");
+    nodes.enable_eviction();
+    let run = |options| {
+        let mut command = nodes.script(options, "true");
+        command.env("QUORLOCK_NODES", nodes.urls() + "?quarantine=off");
+        command
+    };
+    assert_eq!(succeeds(&mut run("a")), "");
+    assert!(succeeds(&mut run("--verbose a")).contains("may evict"));
+    assert!(succeeds(run("a").env("KUBERNETES_SERVICE_HOST", "set")).contains("may evict"));
 }
 
 #[test]

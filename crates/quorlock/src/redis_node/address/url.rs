@@ -118,6 +118,10 @@ const IGNORED: &str = "abortconnect backoff clientname connectionname connmax de
     healthcheck idle identity keepalive lazy libname library libver maxactive maxconn nodelay offlinequeue \
     persistent pool readsize readycheck retries retry singleconnection timeout";
 
+/// Common parameters that have no valid value with a `?`.
+const WITHOUT_QUESTION_MARK: [&str; 6] =
+    ["db", "protocol", "quarantine", "skipverify", "sslcertreqs", "tlsservername"];
+
 /// The maximum length of a parameter name that is quoted in an error message.
 const MAX_QUOTED_BYTES: usize = 32;
 /// The maximum number of hosts that are quoted in an error message.
@@ -489,6 +493,9 @@ pub(crate) fn read_parameters<'a>(
     let mut all = Parameters::default();
     for (name, value) in pairs {
         let normalized = name.to_ascii_lowercase().replace(['_', '-'], "");
+        if value.contains('?') && WITHOUT_QUESTION_MARK.contains(&&*normalized) {
+            return Err("found a second `?`; separate the parameters with `&`".into());
+        }
         if let Some(skips) = skips_verification(&normalized, &value) {
             all.set_skips_verification(skips, is_tls)?;
             continue;
@@ -614,8 +621,8 @@ fn unsupported_parameter(normalized: &str, name: &str) -> Reason {
     } else if normalized.contains("prefix") {
         "use the `prefix` setting"
     } else {
-        "remove it (the accepted parameters include `db`, `protocol`, `user`, `password` and \
-         timeouts), or encode `&` as `%26` if it is part of a password"
+        "remove it (the accepted parameters include `quarantine`, `db`, `protocol`, `user`, \
+         `password` and timeouts), or encode `&` as `%26` if it is part of a password"
     };
     format!("{what} is not supported; {hint}").into()
 }

@@ -22,7 +22,7 @@ impl OtherClients {
             Self::None => None,
             Self::Connected => Some("stop the other clients and wait for their locks to expire"),
             Self::Unknown => Some(
-                "let this client use `CLIENT LIST` without a proxy, so that it can see whether other clients are connected",
+                "follow \"Stop all clients\" in docs/maintenance.md, because this client cannot see the others with `CLIENT LIST`",
             ),
         }
     }

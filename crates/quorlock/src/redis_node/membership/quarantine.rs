@@ -479,7 +479,8 @@ impl Checker {
         }
         if let Some(replaced_in) = joined.replaced_in {
             let other = self.expected.other_max_ttl(&joined.record).unwrap_or_default();
-            let reason = format!("its previous clients used a `max_ttl` of {other} ms").into();
+            let other = Duration::from_millis(other.parse().unwrap_or_default());
+            let reason = format!("its previous clients used a `max_ttl` of {other:?}").into();
             // The record does not cover this client's locks yet, so no waiver applies.
             let until = saturating_add(now, replaced_in);
             return Eligibility::Quarantined { until, reason, waiver: Waiver::MaxTtlChanging };

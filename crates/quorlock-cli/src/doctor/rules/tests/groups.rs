@@ -107,6 +107,9 @@ fn what_would_go_wrong_in_the_next_failover_is_reported() {
     assert_eq!(rules(&facts), []);
     facts.ttl -= Duration::from_millis(1);
     assert!(rules(&facts).contains(&(Warning, "min-replicas")));
+    let findings = evaluate(&facts);
+    let fix = &findings.iter().find(|it| it.problem.rule == "min-replicas").unwrap().problem.fix;
+    assert!(fix.starts_with("set `ttl` to 30s\n"), "`max_ttl` must not be lowered: {fix}");
 }
 
 #[test]

@@ -95,17 +95,6 @@ fn with_hint(error: io::Error) -> io::Error {
         let hint = "the server does not appear to support TLS; use `redis://` in its URL";
         return explained(Cause::WrongScheme, hint);
     }
-    if Cause::of_error(&error) == Some(Cause::CertificateForOtherName) {
-        let hint = "if this is the right server, add `?tls_server_name=` and the name in its \
-                    certificate to its URL";
-        return explained(Cause::CertificateForOtherName, hint);
-    }
-    if Cause::of_error(&error) == Some(Cause::CertificateUntrusted) {
-        let hint = "set `tls_roots` to the CA certificate that signed it; if your provider \
-                    publishes none, the URL parameter `skip_verify=true` turns off verification, \
-                    which lets anyone on the network impersonate the server";
-        return explained(Cause::CertificateUntrusted, hint);
-    }
     error
 }
 
@@ -128,9 +117,13 @@ fn config(certificates: &Certificates, skips_verification: bool) -> io::Result<A
             let client_chain = read_certificates(files, chain)?;
             let secret = PrivateKeyDer::from_pem_reader(files.open(key)?)
                 .map_err(|error| in_file(key, error))?;
-            config
-                .with_client_auth_cert(client_chain, secret)
-                .map_err(|error| in_file(key, error))?
+            config.with_client_auth_cert(client_chain, secret).map_err(|error| match error {
+                TlsError::InvalidCertificate(why) => {
+                    let advice = "see \"Use your own certificates\" in docs/servers.md";
+                    in_file(chain, format_args!("invalid certificate: {why}; {advice}"))
+                }
+                error => in_file(key, error),
+            })?
         }
     };
     Ok(Arc::new(config))

@@ -1,0 +1,80 @@
+//! Tests the advice for common mistakes in a command line or in the settings.
+
+use crate::environment::cli;
+use crate::support::{Nodes, text};
+
+fn run(args: &str) -> String {
+    text(&Nodes::shared().run(args.split(' ')).output().unwrap())
+}
+
+#[test]
+fn a_program_among_the_lock_names_gets_a_warning() {
+    for program in ["env", "/bin/sh"] {
+        let output = run(&format!("typo-a {program} typo-b -- echo ran"));
+        assert!(output.starts_with("ran\n") && output.contains("`--` after `typo-a`"), "{output}");
+    }
+    for args in
+        ["typo-a -- env -- echo ran", "typo-a typo-b env -- echo ran", "typo-a env -- echo ran"]
+    {
+        assert_eq!(run(args), "ran\n");
+    }
+}
+
+#[test]
+fn a_usage_error_says_where_the_separator_belongs() {
+    for args in ["backup ./backup.sh", "backup ls -l"] {
+        let message = run(args);
+        assert!(message.contains("put '--' between the lock name and the command"), "{message}");
+        assert!(!message.contains("'-- -l'"), "{message}");
+    }
+}
+
+#[test]
+fn only_a_quoted_command_line_is_referred_to_the_shell() {
+    for (command, has_hint) in [("echo hi", true), ("no-such-program", false)] {
+        let output = Nodes::shared().run(["typo-shell", "--", command]).output().unwrap();
+        assert_eq!((output.status.code(), text(&output).contains("sh -c")), (Some(127), has_hint));
+    }
+}
+
+#[test]
+fn a_skipped_run_says_how_to_repeat_it() {
+    let args = "--once 1 typo-skip -- echo ran";
+    assert_eq!(run(args), "ran\n");
+    let mut again = Nodes::shared().run(args.split(' '));
+    let message = text(&again.env("KUBERNETES_SERVICE_HOST", "set").output().unwrap());
+    assert!(message.contains("skipped; --force repeats it"), "{message}");
+    assert_eq!(run(&format!("--force {args}")), "ran\n");
+}
+
+#[test]
+fn a_misplaced_quarantine_parameter_is_explained() {
+    for (variable, value, advice) in [
+        ("QUORLOCK_QUARANTINE", "off", "`redis://HOST?quarantine=off`"),
+        ("QUORLOCK_NODES", "redis://127.0.0.1:1?quarentine=off", "`quarantine`"),
+        ("QUORLOCK_NODES", "redis://127.0.0.1:1?db=2?quarantine=off", "with `&`"),
+    ] {
+        let output = Nodes::shared().quorlock(["status"]).env(variable, value).output().unwrap();
+        assert!(text(&output).contains(advice), "{output:?}");
+    }
+}
+
+#[test]
+fn the_suggested_configuration_file_is_one_that_is_read() {
+    if std::path::Path::new("/etc/quorlock.toml").exists() {
+        return quorlock_testkit::skip("this host has /etc/quorlock.toml");
+    }
+    let home = tempfile::tempdir().unwrap();
+    let output = cli().arg("status").env("XDG_CONFIG_HOME", home.path()).output().unwrap();
+    let file = home.path().join("quorlock.toml");
+    assert!(text(&output).contains(file.to_str().unwrap()), "{output:?}");
+}
+
+#[test]
+fn the_key_to_delete_is_named_with_its_prefix() {
+    let nodes = Nodes::with(1, "lock:");
+    nodes.query(&["SET", "lock:users", "data"]);
+    let mut force = nodes.quorlock(["release", "--force", "users"]);
+    let message = text(&force.env("QUORLOCK_PREFIX", "lock:").output().unwrap());
+    assert!(message.contains("delete the key `lock:users`"), "{message}");
+}
