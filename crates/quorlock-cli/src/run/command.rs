@@ -82,7 +82,7 @@ impl Children {
         // A job can share a lock with other jobs through a nested run, which is part of the same run.
         if args.once.is_set() || !args.is_nested {
             variables.extend([
-                ("QUORLOCK_ONCE", args.run.label().map(str::to_owned)),
+                ("QUORLOCK_ONCE", args.run.run_id().map(str::to_owned)),
                 ("QUORLOCK_SCHEDULED_AT", args.run.scheduled_at().map(|at| at.to_string())),
             ]);
         }

@@ -45,7 +45,7 @@ impl Journal {
     /// names that the user gave.
     pub(crate) fn begin(redlock: &Redlock, args: &RunArgs, slot: u8) -> Self {
         let history = redlock.history();
-        let run = args.run.label();
+        let run = args.run.run_id();
         // The launcher is the process that the scheduler started, and that accepts signals.
         let pid = getppid().map_or(0, Pid::as_raw_pid).unsigned_abs();
         let mut names: Vec<_> = args.names.iter().collect();

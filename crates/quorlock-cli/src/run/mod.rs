@@ -247,7 +247,7 @@ impl RunArgs {
 
     /// Formats the lock names and the run ID as the start of a message.
     pub(crate) fn subject(&self) -> String {
-        let run = self.run.label().map(|run| format!(" for `{run}`"));
+        let run = self.run.run_id().map(|run| format!(" for `{run}`"));
         self.quoted_names() + &run.unwrap_or_default()
     }
 

@@ -41,7 +41,7 @@ pub(crate) struct OnceArgs {
     /// A run succeeds if the command exits with status 0 (see --success-codes), was not interrupted
     /// by a signal, and held the lock throughout. Otherwise, the next host retries it. The nodes
     /// keep the completion record for 35 days. Never reuse a RUN_ID.
-    #[arg(long, value_name = "RUN_ID", value_parser = label, requires = "names")]
+    #[arg(long, value_name = "RUN_ID", value_parser = run_id, requires = "names")]
     once: Option<String>,
     /// Skip the command if its most recent scheduled run has already succeeded on any host
     ///
@@ -93,7 +93,7 @@ impl OnceArgs {
     /// Chooses the scheduled run. If this start is early, first sleeps until that run is due,
     /// unless `is_forced` asks to repeat the latest run.
     pub(crate) async fn wait_until_due(&self, is_forced: bool) -> Result<CurrentRun, String> {
-        let mut current = CurrentRun { label: self.once.clone(), ..CurrentRun::default() };
+        let mut current = CurrentRun { run_id: self.once.clone(), ..CurrentRun::default() };
         let Some(schedule) = self.resolve()? else { return Ok(current) };
         let run =
             if is_forced { schedule.latest(Timestamp::now())? } else { due_run(&schedule).await? };
@@ -117,8 +117,8 @@ impl OnceArgs {
     ) -> Result<Vec<(String, Completion)>, Failure> {
         let name = Resources::from(name);
         let Some(schedule) = self.resolve()? else {
-            let Some(label) = &self.once else { return Ok(Vec::new()) };
-            return Ok(vec![(label.clone(), completion_of_label(redlock, name, label).await?)]);
+            let Some(run_id) = &self.once else { return Ok(Vec::new()) };
+            return Ok(vec![(run_id.clone(), completion_of_run(redlock, name, run_id).await?)]);
         };
         let runs = schedule.runs_within(grace, Timestamp::now())?;
         let lookups = runs.iter().map(|run| schedule.completion(redlock, &name, run));
@@ -147,7 +147,7 @@ impl OnceArgs {
 #[derive(Debug, Default)]
 pub(crate) struct CurrentRun {
     /// The value of `--once`.
-    label: Option<String>,
+    run_id: Option<String>,
     /// The schedule, and the run that was chosen from it.
     chosen: Option<(Schedule, Run)>,
     /// What the history stores about that run.
@@ -158,8 +158,8 @@ pub(crate) struct CurrentRun {
 
 impl CurrentRun {
     /// Returns the run ID, if this is a run-once job.
-    pub(crate) fn label(&self) -> Option<&str> {
-        self.label.as_deref().or_else(|| Some(self.run()?.id.as_str()))
+    pub(crate) fn run_id(&self) -> Option<&str> {
+        self.run_id.as_deref().or_else(|| Some(self.run()?.id.as_str()))
     }
 
     fn run(&self) -> Option<&Run> {
@@ -191,9 +191,9 @@ impl CurrentRun {
         names: &[String],
     ) -> Result<Completion, Error> {
         let names = Resources::from(names);
-        let completion = match (&self.chosen, &self.label) {
+        let completion = match (&self.chosen, &self.run_id) {
             (Some((schedule, run)), _) => schedule.completion(redlock, &names, run).await?,
-            (None, Some(label)) => completion_of_label(redlock, names, label).await?,
+            (None, Some(run_id)) => completion_of_run(redlock, names, run_id).await?,
             (None, None) => Completion::Pending,
         };
         if let Completion::Done(record) | Completion::OtherTime(record, _) = &completion {
@@ -205,14 +205,14 @@ impl CurrentRun {
     /// Writes the completion record of this run. If `--force` has repeated the run with another
     /// program, the existing record is kept, so that the job's usual command still recognizes it.
     pub(crate) async fn record(&self, guard: &Guard, command: &[OsString]) -> Result<(), Error> {
-        let Some(label) = self.label() else { return Ok(()) };
+        let Some(run_id) = self.run_id() else { return Ok(()) };
         if self.found.get().is_some_and(|found| compare(found, command) != Match::Same) {
             return Ok(());
         }
         let (ttl, notes) = self.run().map(|run| run.record(Timestamp::now())).unzip();
         let mut notes = notes.unwrap_or_default();
         notes.extend(Program::of(command).notes());
-        guard.record_success_with(label, ttl, &notes).await
+        guard.record_success_with(run_id, ttl, &notes).await
     }
 
     /// Returns the outcome for a run that is skipped because of its `completion`, or `None` if it is
@@ -281,12 +281,12 @@ async fn due_run(schedule: &Schedule) -> Result<Run, String> {
     }
 }
 
-async fn completion_of_label(
+async fn completion_of_run(
     redlock: &Redlock,
     names: Resources,
-    label: &str,
+    run_id: &str,
 ) -> Result<Completion, Error> {
-    let record = redlock.successes(names, [label]).await?.pop();
+    let record = redlock.successes(names, [run_id]).await?.pop();
     Ok(record.map_or(Completion::Pending, Completion::Done))
 }
 
@@ -301,7 +301,7 @@ fn schedule(text: &str) -> Result<String, String> {
 }
 
 /// Rejects a run ID that contains an unexpanded variable. The library performs the other checks.
-fn label(text: &str) -> Result<String, String> {
+fn run_id(text: &str) -> Result<String, String> {
     match text.find(NOT_REPLACED) {
         _ if text.is_empty() => {
             Err("the run ID is empty; if it comes from a variable, check that it is set".to_owned())
@@ -341,9 +341,9 @@ mod tests {
     #[test]
     fn a_run_id_with_an_unexpanded_variable_is_rejected() {
         for text in ["", "$VERSION", "$(JOB)", "`date`", "+%F", "v-$"] {
-            assert!(label(text).is_err(), "{text}");
+            assert!(run_id(text).is_err(), "{text}");
         }
-        assert_eq!(label("2026-12-23.04"), Ok("2026-12-23.04".to_owned()));
+        assert_eq!(run_id("2026-12-23.04"), Ok("2026-12-23.04".to_owned()));
     }
 
     #[tokio::test]

@@ -238,7 +238,7 @@ impl Supervisor {
                 exit.into()
             }
             Ok(Ok(CommandExit::Exited(0)))
-                if self.args.run.label().is_some() && lock.guard.is_valid() =>
+                if self.args.run.run_id().is_some() && lock.guard.is_valid() =>
             {
                 self.record(&lock.guard).await;
                 // The job has succeeded even if the lock has expired in the meantime.
@@ -273,7 +273,7 @@ impl Supervisor {
     /// Writes the completion record of a run-once job. If the write fails, the exit status still
     /// reports success, because a failure status would make a scheduler repeat the job.
     async fn record(&mut self, guard: &Guard) {
-        let Some(label) = self.args.run.label() else { return };
+        let Some(run_id) = self.args.run.run_id() else { return };
         let why = tokio::select! {
             biased;
             // Polled first, so that the record is sent even if a signal is already pending.
@@ -285,7 +285,7 @@ impl Supervisor {
         };
         let names = self.args.quoted_names();
         say(format_args!(
-            "{names} succeeded for `{label}`, but may run again because too few nodes recorded the success: {why}"
+            "{names} succeeded for `{run_id}`, but may run again because too few nodes recorded the success: {why}"
         ));
     }
 }

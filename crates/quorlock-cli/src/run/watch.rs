@@ -60,7 +60,7 @@ pub(crate) async fn run(
     lock.publish();
     listener.report(Report::Started { command: children.tree.command.as_raw_pid() });
     shutdown.waits_for_all = args.wait_for_group;
-    shutdown.is_once = args.run.label().is_some();
+    shutdown.is_once = args.run.run_id().is_some();
     let mut watch = Watch { lock, listener, children, shutdown, relay: Relay::default() };
     watch.catch_up();
     watch.children.start(stdin, args, watch.lock)?;
