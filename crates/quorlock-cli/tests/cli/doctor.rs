@@ -373,7 +373,7 @@ async fn another_list_of_nodes_is_an_error_even_with_a_quorum() {
         fixture.0.node(0).command(&["SET", "quorlock:marker:", &record]).await.unwrap();
         let diagnosis = fixture.diagnose(&fixture.addresses(), &[]).await;
         assert_eq!((diagnosis.0, diagnosis.rules()[0]), (code, "mismatch"), "{}", diagnosis.1);
-        assert!(diagnosis.findings()[0]["fix"].to_string().contains("node_names"));
+        assert!(diagnosis.findings()[0]["fix"].to_string().contains("Correct a wrong"));
         assert_eq!(diagnosis.1["granting"], 2);
     }
 }

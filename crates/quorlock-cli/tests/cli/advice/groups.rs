@@ -94,7 +94,7 @@ async fn a_replica_that_only_the_sentinels_reach_and_a_short_ttl_are_reported() 
     let group = Group::sentinel().config("min-replicas-to-write 1").proxied();
     let Some(group) = start(group).await else { return };
     let client = Client::new(group.url());
-    assert!(client.await_finding("min-replicas", true).await.contains("at least 30s"));
+    assert!(client.await_finding("min-replicas", true).await.contains("to 30s"));
     Client { ttl: "30s", ..Client::new(group.url()) }.await_finding("min-replicas", false).await;
 
     group.cut(&[Side::A.host()], &[group.servers()[1].host()]).unwrap();
