@@ -3,7 +3,7 @@
 //! quorlock implements the [Redlock] algorithm: a client holds a lock once it has acquired it on a
 //! majority of independent servers, called *nodes*. Locks keep working while a minority of the
 //! nodes is down. A node can also be a Sentinel group or a Redis Cluster, whose locks stay
-//! exclusive through a failover if you follow the manual's rules for operators. A lock is renewed
+//! exclusive through a failover if you follow the [rules for operators]. A lock is renewed
 //! automatically while you hold it, and work that you pass to [`run`](LockRequest::run) is canceled
 //! if the lock is lost.
 //!
@@ -14,6 +14,7 @@
 //! [`guarantees`].
 //!
 //! [Redlock]: https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/
+//! [rules for operators]: manual::sentinel_and_cluster#rules-for-operators
 //!
 //! # Examples
 //!
@@ -173,7 +174,7 @@
 //!
 //! | To do this | See |
 //! |---|---|
-//! | Run a job on a cron schedule | `LockRequest::schedule`, with the `schedule` feature |
+//! | Run a job on a cron schedule | [Jobs in Rust](manual::jobs), and `LockRequest::schedule` with the `schedule` feature |
 //! | Change the TTL, key prefix or other settings | [`Builder`] |
 //! | Handle an error | [`Error`], [`Error::is_worth_retrying`] |
 //! | Check the nodes at startup | [`Redlock::connect`], [`Redlock::has_quorum`] |
@@ -191,7 +192,7 @@
 //!   crate. `metrics` does the same for version 0.24. The version must match your exporter's.
 //! - `redis-1` adds `Redlock::builder_from_clients`, which takes the nodes from redis-rs 1 clients.
 //! - `schedule` adds `LockRequest::schedule`, which runs a job on a cron schedule on one of a
-//!   service's replicas.
+//!   service's instances.
 //! - `serde` implements serialization for [`Lease`] and [`FencingToken`].
 //! - `tls` adds support for `rediss://` URLs. Certificates are verified against the system's roots,
 //!   or against those given to `Builder::tls_roots`. quorlock uses rustls's default
@@ -205,9 +206,10 @@
 //!
 //! # The manual
 //!
-//! The `docs` directory of the repository, which is also included in this crate's package, contains
-//! a guide to this library, guides to choosing and operating the servers, and the documentation of
-//! the `quorlock` CLI.
+//! The [`manual`] contains a [guide to this library](manual::library), guides to
+//! [choosing](manual::deployment) and [operating](manual::maintenance) the servers, and the
+//! documentation of the [`quorlock` CLI](manual::command). Error messages refer to its pages by
+//! their paths in the repository, such as `docs/maintenance.md`.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 // The library never panics. The workspace's lints already cover `unwrap`.
@@ -281,65 +283,76 @@ pub use crate::resources::Resources;
 #[deprecated(note = "renamed to `NodeStatus`")]
 pub use crate::quorum::node_status::NodeStatus as Standing;
 
-// The next two modules render pages of the manual. Markdown uses the first definition of a link, so
-// the definitions here replace the pages' links to files, which rustdoc cannot follow.
-
-/// A first lock, and the ideas behind it: quorums, TTLs, renewal, quarantine and fencing.
-///
-/// [assumptions]: crate::guarantees#assumptions
-/// [cron jobs]: crate#the-manual
-/// [database]: crate#the-manual
-/// [deployment]: crate#the-manual
-/// [fencing]: crate::FencingToken
-/// [latency]: crate::guarantees#g3-a-failed-minority-adds-no-latency
-/// [library]: crate#examples
-/// [loss]: crate::guarantees#g5-a-loss-is-reported-in-time
-/// [order]: crate::Builder::certify_on
-/// [quarantine]: crate::Builder::max_ttl
-/// [service]: crate#other-tasks
-/// [tests]: crate::InMemory
-/// [timing]: crate#the-manual
-/// [which-run]: crate#the-manual
-///
+/// Declares modules that render files of the manual. Doctests read the original files, and the
+/// documentation shows the copies whose links `build.rs` has rewritten.
 #[cfg(doc)]
-#[doc = include_str!("../docs/getting-started.md")]
-pub mod concepts {}
+macro_rules! pages {
+    ($($(#[$attribute:meta])* $name:ident = $file:literal;)*) => {$(
+        // Without the summary, a doctest reports its line in the page.
+        #[cfg_attr(not(doctest), $($attribute,)* doc = "")]
+        #[cfg_attr(doctest, doc = include_str!(concat!("../docs/", $file)))]
+        #[cfg_attr(not(doctest), doc = include_str!(concat!(env!("OUT_DIR"), "/", $file)))]
+        pub mod $name {}
+    )*};
+}
 
-/// What quorlock guarantees, and under which assumptions.
-///
-/// [anomalies]: crate::Event::ClockAnomaly
-/// [blocking]: crate::Builder::build_with_own_thread
-/// [bounds]: crate#the-manual
-/// [cli]: crate#the-manual
-/// [concepts]: crate::concepts
-/// [counters]: crate::Builder::certify_on
-/// [deployment]: crate::Redlock::builder
-/// [distant]: crate::Builder::time_limit
-/// [durable]: crate::Builder::durable_nodes
-/// [errors]: crate::Error
-/// [failover]: crate#the-manual
-/// [fencing]: crate::FencingToken
-/// [fencing-design]: crate#the-manual
-/// [group-design]: crate#the-manual
-/// [jobs]: crate::LockRequest::run_job
-/// [keys]: crate#the-manual
-/// [managed]: crate#the-manual
-/// [name-returns]: crate#the-manual
-/// [one-server]: crate#the-manual
-/// [operators]: crate#the-manual
-/// [order]: crate#the-manual
-/// [payment]: crate#the-manual
-/// [persistence]: crate#the-manual
-/// [quarantine]: crate::concepts#restarted-nodes-are-quarantined
-/// [replace]: crate#the-manual
-/// [shared]: crate#the-manual
-/// [simulation]: crate#the-manual
-/// [timing]: crate::concepts#locks-expire-unless-they-are-renewed
-/// [waiting]: crate::Builder::wait_for
-///
 #[cfg(doc)]
-#[doc = include_str!("../docs/guarantees.md")]
-pub mod guarantees {}
+pages! {
+    /// A first lock, and the ideas behind it: quorums, TTLs, renewal, quarantine and fencing.
+    concepts = "getting-started.md";
+    /// What quorlock guarantees, and under which assumptions.
+    guarantees = "guarantees.md";
+}
+
+/// Guides to the library, the servers and the `quorlock` CLI.
+///
+/// Begin with [`concepts`], and continue with the [library guide](manual::library) and
+/// [Choosing a deployment](manual::deployment).
+#[cfg(doc)]
+pub mod manual {
+    pages! {
+        /// Performance, other tools and libraries, and how to migrate from them.
+        alternatives = "alternatives.md";
+        /// The subcommands, configuration and exit statuses of the `quorlock` CLI.
+        command = "command.md";
+        /// Running a job once with cron, systemd or Kubernetes.
+        cron_jobs = "cron-jobs.md";
+        /// Choosing between one server, a managed service and several servers.
+        deployment = "deployment.md";
+        /// What each error means, and whether to retry.
+        errors = "errors.md";
+        /// Sharing a scheduled job between the instances of a Rust service.
+        jobs = "jobs.md";
+        /// Using locks in Rust, from a single lock to a whole service.
+        library = "library.md";
+        /// Monitoring, restarting, replacing and adding servers.
+        maintenance = "maintenance.md";
+        /// Settings, URLs, timeouts, keys, limits and metrics.
+        reference = "reference.md";
+        /// Keeping locks on Sentinel or Redis Cluster.
+        sentinel_and_cluster = "sentinel-and-cluster.md";
+        /// Persistence, memory, ACL permissions, passwords and TLS.
+        servers = "servers.md";
+        /// Internals: how the performance figures are measured.
+        benchmark = "internals/benchmark.md";
+        /// Internals: the exact limits of each guarantee.
+        bounds = "internals/bounds.md";
+        /// Internals: the algorithm and its design.
+        how_it_works = "internals/how-it-works.md";
+        /// Internals: what stops working without each ACL permission.
+        permissions = "internals/permissions.md";
+        /// Internals: how quorlock is tested.
+        testing = "internals/testing.md";
+    }
+
+    #[cfg(not(doctest))]
+    pages! {
+        /// Alert rules for Prometheus.
+        alerts = "alerts.yml";
+        /// A script that generates the certificates and configuration of new nodes.
+        tls_nodes = "tls-nodes";
+    }
+}
 
 /// Building blocks for administration tools: parsing node URLs, and the keys that quorlock stores.
 ///
@@ -353,30 +366,12 @@ pub mod tools {
     pub const MARKERS: &str = MEMBERSHIP_KEY_PREFIX;
 }
 
-/// Compiles the examples in the manual as doctests.
+/// Compiles the examples in the READMEs as doctests.
 #[cfg(doctest)]
-mod manual {
+mod readmes {
     #[doc = include_str!("../README.md")]
     mod readme {}
     // In the repository `docs` is a symbolic link, so this path leads to the top-level README.
     #[doc = include_str!("../docs/../README.md")]
     mod readme_of_the_repository {}
-    #[doc = include_str!("../docs/alternatives.md")]
-    mod alternatives {}
-    #[doc = include_str!("../docs/deployment.md")]
-    mod deployment {}
-    #[doc = include_str!("../docs/errors.md")]
-    mod errors {}
-    #[doc = include_str!("../docs/jobs.md")]
-    mod jobs {}
-    #[doc = include_str!("../docs/library.md")]
-    mod library {}
-    #[doc = include_str!("../docs/maintenance.md")]
-    mod maintenance {}
-    #[doc = include_str!("../docs/reference.md")]
-    mod reference {}
-    #[doc = include_str!("../docs/sentinel-and-cluster.md")]
-    mod sentinel_and_cluster {}
-    #[doc = include_str!("../docs/servers.md")]
-    mod servers {}
 }

@@ -210,21 +210,6 @@ fn the_manual_links_only_to_files_in_the_docs_directory() {
     assert_none(book::links_out_of_docs(&book::pages()));
 }
 
-/// rustdoc does not check links to files, although it cannot follow them.
-#[test]
-fn pages_that_rustdoc_renders_have_no_links_to_files() {
-    let source = include_str!("../../../crates/quorlock/src/lib.rs");
-    let mut rendered = 0;
-    for page in book::pages() {
-        let attribute = format!("#[cfg(doc)]\n#[doc = include_str!(\"../{}\")]", page.path);
-        let Some((before, _)) = source.split_once(&attribute) else { continue };
-        let (_, documentation) = before.rsplit_once("\n\n").unwrap();
-        assert_none(book::links_dead_in_rustdoc(&page.text, documentation));
-        rendered += 1;
-    }
-    assert_eq!(rendered, 2);
-}
-
 /// Messages and comments refer to the manual, and no link checker reads them.
 #[test]
 fn every_page_and_heading_cited_in_the_source_exists() {
@@ -272,14 +257,6 @@ mod rejects {
             "docs/a.md: ../crates/d.rs is outside docs/",
         ];
         assert_eq!(book::links_out_of_docs(&pages), expected);
-    }
-
-    #[test]
-    fn links_to_files_that_a_module_does_not_replace() {
-        let text = "[top](#top) [inline](a.md)\n[kept]: b.md\n[replaced]: c.md";
-        let expected =
-            ["rustdoc cannot follow the link to a.md", "rustdoc cannot follow the link to b.md"];
-        assert_eq!(book::links_dead_in_rustdoc(text, "/// [replaced]: crate::C"), expected);
     }
 
     fn file(path: &str, text: &str) -> Source {

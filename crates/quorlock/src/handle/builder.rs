@@ -68,7 +68,8 @@ impl Redlock {
     /// `Redlock::builder([std::env::var("QUORLOCK_NODES")?])`.
     ///
     /// [`build`](Builder::build) returns an error if a URL is malformed or uses an unsupported
-    /// option. The reference page of the manual lists all supported schemes and query parameters.
+    /// option. The [reference](crate::manual::reference#node-urls) lists all supported schemes and
+    /// query parameters.
     ///
     /// # Examples
     ///

@@ -76,8 +76,8 @@ const COUNTERS: &[(&str, &str)] = &[
 /// | `metrics-0-25` | 0.25 | 0.19 |
 /// | `metrics` | 0.24 | 0.18 |
 ///
-/// Metric names are stable. They are listed in `docs/reference.md` in the
-/// repository. The only labels are `node` and `reason`. Resource names are never used as labels, so
+/// Metric names are stable. The [reference](crate::manual::reference#metrics) lists them.
+/// The only labels are `node` and `reason`. Resource names are never used as labels, so
 /// the number of time series is bounded. All handles in a process share the same metrics.
 ///
 /// - Histograms and the counters of node failures and failovers appear with their first sample.

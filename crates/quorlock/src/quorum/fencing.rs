@@ -97,7 +97,7 @@ impl Counters {
 ///
 /// The order of tokens comes from counters on the nodes, so it holds even if two clients held the
 /// lock at the same time. If those counters are lost, or expire after a day without use, it depends
-/// on the clients' wall clocks. See "Fencing tokens" in `docs/library.md` in the repository for the
+/// on the clients' wall clocks. See the [guide](crate::manual::library#fencing-tokens) for the
 /// conditions, and for what the store must do.
 ///
 /// A token is always below 2^53, so it fits in a signed 64-bit integer column. It converts into

@@ -82,21 +82,6 @@ pub(super) fn links_out_of_docs(pages: &[Page]) -> Vec<String> {
     violations.collect()
 }
 
-/// Reports the links to files that would be dead when rustdoc renders `page` as a module. Only a
-/// link whose label the module's own `documentation` defines again is replaced.
-pub(super) fn links_dead_in_rustdoc(page: &str, documentation: &str) -> Vec<String> {
-    let mut violations: Vec<String> = Vec::new();
-    for line in prose(page) {
-        let label: Option<&str> = definition(line).and_then(|rest| line.strip_suffix(rest));
-        if label.is_some_and(|label| documentation.contains(&format!("/// {label} "))) {
-            continue;
-        }
-        let files = links(line).filter(|link| !link.starts_with('#'));
-        violations.extend(files.map(|link| format!("rustdoc cannot follow the link to {link}")));
-    }
-    violations
-}
-
 /// Returns the file that a link on `page` points to, relative to the repository root.
 fn resolve(page: &str, link: &str) -> String {
     let file = link.split('#').next().unwrap_or_default();
