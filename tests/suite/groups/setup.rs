@@ -182,7 +182,7 @@ async fn clients_switch_from_the_primary_to_its_group_by_deleting_the_record() {
     let message = refusal(builder(group.url(), SHORT_TTL)).await;
     let record = format!("quorlock:marker:{PREFIX}");
     assert!(message.contains("connect to the primary directly"), "{message}");
-    assert!(message.contains("see docs/maintenance.md"), "{message}");
+    assert!(message.contains("Switch to a group's URL"), "{message}");
 
     old_client.close(BOUND).await.unwrap();
     drop(old_client);
