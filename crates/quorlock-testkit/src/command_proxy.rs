@@ -12,7 +12,7 @@ use std::{fmt, io};
 
 use futures::future::BoxFuture;
 use quorlock::seam::{Abort, Connector, Server, Wire};
-use redis_protocol::{resp2, resp3};
+use redis_protocol::resp2;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
@@ -50,9 +50,14 @@ impl Action {
         move |words: &[String]| if matches(words) { self.clone() } else { Self::Forward }
     }
 
-    /// Returns a rule that applies this action to the commands that contain `text`.
+    /// Returns a rule that applies this action to the commands that contain `text`. It does not
+    /// search the source of a script, which may mention keys that the command does not use.
     pub fn on(self, text: &'static str) -> impl Rule {
-        self.when(move |words| words.join(" ").contains(text))
+        self.when(move |words| {
+            let words: Vec<_> =
+                words.iter().filter(|word| !word.contains("redis.")).cloned().collect();
+            words.join(" ").contains(text)
+        })
     }
 }
 
@@ -141,13 +146,7 @@ impl<R: AsyncRead + Unpin> RespReader<R> {
     /// Returns the bytes of the next RESP2 or RESP3 value. This method is cancel safe.
     async fn value(&mut self) -> io::Result<Vec<u8>> {
         loop {
-            let length = match resp2::decode::decode_range(&self.buffer) {
-                Ok(frame) => frame.map(|(_, length)| length),
-                Err(_) => resp3::decode::complete::decode_range(&self.buffer)
-                    .map_err(|_| io::ErrorKind::InvalidData)?
-                    .map(|(_, length)| length),
-            };
-            if let Some(length) = length {
+            if let Some(length) = value_length(&self.buffer) {
                 return Ok(self.buffer.drain(..length).collect());
             }
             self.buffer.reserve(PIPE_CAPACITY);
@@ -156,6 +155,26 @@ impl<R: AsyncRead + Unpin> RespReader<R> {
             }
         }
     }
+}
+
+/// Returns the length of the first value in `bytes`, or `None` if that value is incomplete. The RESP3
+/// decoder of `redis_protocol` is unsuitable, because it rejects the reply to `COMMAND INFO`.
+fn value_length(bytes: &[u8]) -> Option<usize> {
+    let mut length = 0;
+    let mut missing = 1;
+    while missing > 0 {
+        let rest = bytes.get(length..)?;
+        let line = &rest[..=rest.iter().position(|byte| *byte == b'\n')?];
+        length += line.len();
+        missing -= 1;
+        match (line[0], String::from_utf8_lossy(&line[1..]).trim_end().parse::<usize>()) {
+            (b'$' | b'=' | b'!', Ok(count)) => length += count + 2,
+            (b'*' | b'~' | b'>', Ok(count)) => missing += count,
+            (b'%', Ok(count)) => missing += 2 * count,
+            _ => {}
+        }
+    }
+    (length <= bytes.len()).then_some(length)
 }
 
 fn words(command: &[u8]) -> Option<Vec<String>> {

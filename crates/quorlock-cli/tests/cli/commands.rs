@@ -440,6 +440,10 @@ async fn usage_errors_explain_what_was_expected() {
         ),
         (&["--nodes", "redis://a", "release"], 125, "standard input does not contain a lease"),
     ] {
+        if args == ["status", "a"] && std::path::Path::new("/etc/quorlock.toml").exists() {
+            quorlock_testkit::skip("the CLI would use this host's /etc/quorlock.toml");
+            continue;
+        }
         let mut command = program(&directory);
         command.args(args);
         let (status, out, err) = execute(command, "").await;
