@@ -62,6 +62,8 @@ async fn holding(cluster: &Cluster) -> usize {
 /// Each step waits for all five nodes so that the command counts are exact. Otherwise, a node that
 /// connects late could receive a release without the acquire. And if a node refuses the native
 /// command, the fallback script could arrive after the next acquire.
+///
+/// This uses `try_lock`, because `lock` checks for waiters once it has retaken a name for a while.
 async fn cycle<const N: usize>(
     redlock: &Redlock,
     resources: [&str; N],
@@ -69,7 +71,8 @@ async fn cycle<const N: usize>(
 ) {
     for _ in 0..CYCLES {
         let guard =
-            redlock.lock(resources).without_auto_renew().await.expect("the nodes are healthy");
+            redlock.try_lock(resources).without_auto_renew().await.expect("the nodes are healthy");
+        let guard = guard.expect("the lock is free");
         eventually("every node holds the lock", async || holding().await == 5).await;
         guard.release().await.expect("the nodes are healthy");
         eventually("no node holds the lock", async || holding().await == 0).await;
@@ -232,8 +235,9 @@ async fn a_cycle_costs_two_commands_per_node_with_or_without_quarantine() {
     for redlock in &handles {
         eventually("no request is in flight", async || quiet()).await;
         let before = sent();
-        for _ in 0..ROUNDS {
-            redlock.lock("a").await.unwrap().release().await.unwrap();
+        // Retaking one name for several seconds would add checks for waiters.
+        for round in 0..ROUNDS {
+            redlock.lock(round.to_string()).await.unwrap().release().await.unwrap();
         }
         redlock.lock("b").await.unwrap().release().await.unwrap();
         eventually("no request is in flight", async || quiet()).await;
