@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use fork::Fork;
 use futures::FutureExt;
-use quorlock::{Error, Guard, Redlock};
+use quorlock::{Error, Guard, LostReason, Redlock};
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
@@ -28,6 +28,9 @@ async fn serve(options: &Options, console: &mut Console) -> Result<(), Error> {
     // Start the library's watchdog thread, so that the first child inherits its state.
     block_a_worker(options.redlock()?, format!("{}:parent", options.resource), Duration::ZERO);
     let mut guard = redlock.lock(options.resource.as_str()).await?;
+    let spare = |name| redlock.lock(format!("{}:{name}", options.resource));
+    let spares =
+        [spare("released").await?, spare("downgraded").await?, spare("transferred").await?];
     say("acquired");
     while let Some(line) = console.next().await {
         match line.as_str() {
@@ -39,6 +42,7 @@ async fn serve(options: &Options, console: &mut Console) -> Result<(), Error> {
                     say(format_args!("child ended {}", exited.is_ok()));
                 }
                 Ok(Fork::Child) => {
+                    say(format_args!("child may use {:?}", usable_methods(spares)));
                     run_child(&redlock, guard, unused, options).await;
                     // Exit without shutting down the runtime, which would wait for threads that
                     // exist only in the parent.
@@ -62,6 +66,7 @@ async fn serve(options: &Options, console: &mut Console) -> Result<(), Error> {
             other => say(format_args!("error unknown request `{other}`")),
         }
     }
+    drop(spares);
     close(&redlock).await;
     Ok(())
 }
@@ -93,6 +98,26 @@ async fn run_child(redlock: &Redlock, guard: Guard, unused: Redlock, options: &O
     // The lock survives this only if the child has started its own watchdog thread.
     let is_kept = block_a_worker(unused, resource, SHORT_TTL);
     say(format_args!("child with its own handle {is_kept}"));
+}
+
+/// Returns the methods of inherited guards that do not report the fork immediately.
+fn usable_methods([guard, downgraded, transferred]: [Guard; 3]) -> Vec<&'static str> {
+    let refusals = [
+        ("valid_for", guard.valid_for().is_zero()),
+        ("valid_until", guard.valid_until().is_none()),
+        ("run", is_refused(guard.run(async {}))),
+        ("extend", is_refused(guard.extend())),
+        ("extend_for", is_refused(guard.extend_for(SHORT_TTL))),
+        ("record_success", is_refused(guard.record_success("1"))),
+        ("release", is_refused(guard.release())),
+        ("downgrade", is_refused(downgraded.downgrade())),
+        ("into_lease", is_refused(async { transferred.into_lease() })),
+    ];
+    refusals.into_iter().filter(|(_, is_refused)| !is_refused).map(|(name, _)| name).collect()
+}
+
+fn is_refused<T>(call: impl Future<Output = Result<T, Error>>) -> bool {
+    matches!(call.now_or_never(), Some(Err(Error::Lost { reason: LostReason::Forked, .. })))
 }
 
 /// Holds `resource` while one of two workers blocks for `span`, and returns whether the lock lasted.

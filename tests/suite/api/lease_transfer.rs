@@ -1,6 +1,7 @@
 //! Tests what is preserved when a lock is transferred to another handle or downgraded to a read
 //! lock.
 
+use crate::renewal::outages::PausedClock;
 use crate::support::{
     Events, MAX_TTL, MS, TTL, cluster, connected, delete, eventually, holders, owners, patient,
     pipes, redlock,
@@ -346,4 +347,114 @@ async fn a_wall_clock_jump_does_not_free_a_lock_before_hold_at_least_has_passed(
             );
         }
     }
+}
+
+/// Returns a handle whose wall clock now shows `seconds` after the Unix epoch.
+fn handle_at(seconds: u64, nodes: &[EmbeddedNode]) -> Redlock {
+    let wall = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+    let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url))
+        .ttl(TTL)
+        .max_ttl(MAX_TTL)
+        .connector(Arc::new(PipeNet::new(nodes.to_vec())))
+        .clock(Arc::new(PausedClock(Instant::now(), wall)));
+    builder.build().expect("the settings are valid")
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_resumed_lease_lasts_at_most_its_ttl_if_the_wall_clock_is_behind() {
+    let (nodes, ..) = pipes(3);
+    let lease = handle_at(3600, &nodes).lock("a").await.unwrap().into_lease().unwrap();
+    let guard = handle_at(0, &nodes).resume_lease(&lease).await.unwrap();
+    assert!(guard.valid_for() <= TTL, "{:?}", guard.valid_for());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handover_does_not_move_the_deadline_of_a_lock_without_auto_renew() {
+    for handover in [Handover::Downgrade, Handover::Transfer] {
+        let (nodes, ..) = pipes(1);
+        let redlock = handle_at(0, &nodes);
+        let guard = redlock.lock("a").without_auto_renew().await.unwrap();
+        sleep(TTL / 2).await;
+        let _held = hand_over(guard, handover, &redlock).await;
+        sleep(TTL * 3 / 4).await;
+        assert!(redlock.try_lock("a").await.unwrap().is_some(), "{handover:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_serialized_lease_keeps_hold_at_least_but_cannot_prolong_it() {
+    type Edit = fn(&mut serde_json::Value);
+    let cases: [(&str, Edit, i64); 3] = [
+        ("unchanged", |_| (), 10),
+        // Without this field, the receiver has to rely on its clock, which is a second ahead.
+        ("from an earlier release", |lease| lease["free_in_ms"] = ().into(), 9),
+        ("edited", |lease| lease["free_in_ms"] = 1_000_000.into(), 10),
+    ];
+    for (case, edit, seconds) in cases {
+        let (nodes, ..) = pipes(1);
+        let guard = handle_at(0, &nodes).lock("a").hold_at_least(10_000 * MS).await.unwrap();
+        let mut stored = serde_json::to_value(guard.into_lease().unwrap()).unwrap();
+        edit(&mut stored);
+        let lease = serde_json::from_value(stored).unwrap();
+        handle_at(1, &nodes).resume_lease(&lease).await.unwrap().release().await.unwrap();
+        assert_eq!(nodes[0].run(&["PTTL", "a"]).int().unwrap() / 1000, seconds, "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_handle_connects_to_distant_nodes_before_it_releases_a_lease() {
+    let (nodes, ..) = pipes(3);
+    let lease = handle_at(0, &nodes).lock("a").await.unwrap().into_lease().unwrap();
+    nodes.iter().for_each(|node| node.slow(80 * MS));
+    let report = handle_at(0, &nodes).release_lease(&lease).await.unwrap();
+    assert!(report.is_confirmed(), "{report}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resumed_lease_is_reported_to_the_observer() {
+    let (redlock, events) = connected(pipes(1).2, 1).await;
+    let lease = redlock.lock("a").await.unwrap().into_lease().unwrap();
+    let _guard = redlock.resume_lease(&lease).await.unwrap();
+    assert_eq!(events.count(|event| matches!(event, Event::TakenUp { .. })), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_closed_handle_refuses_leases_and_queries() {
+    let redlock = Redlock::in_memory();
+    let lease = redlock.lock("a").await.unwrap().into_lease().unwrap();
+    redlock.close(TTL).await.unwrap();
+    assert!(matches!(redlock.resume_lease(&lease).await, Err(Error::Closed)));
+    assert!(matches!(redlock.release_lease(&lease).await, Err(Error::Closed)));
+    assert!(matches!(redlock.holders("a").await, Err(Error::Closed)));
+    assert!(matches!(redlock.successes("a", ["1"]).await, Err(Error::Closed)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g4_a_lease_that_is_passed_on_remembers_the_longest_ttl_of_its_keys() {
+    let redlock = Redlock::in_memory();
+    let guard = redlock.lock("a").await.unwrap();
+    guard.extend_for(50_000 * MS).await.unwrap();
+    let resumed = redlock.resume_lease(&guard.into_lease().unwrap()).await.unwrap();
+    let stored = serde_json::to_value(resumed.into_lease().unwrap()).unwrap();
+    assert_eq!(stored["lasts_ms"], 50_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_a_connected_handle_tries_to_resume_a_lease_for_one_request_timeout() {
+    let (nodes, _net, builder) = pipes(1);
+    let (redlock, _) = connected(builder, 1).await;
+    let lease = redlock.lock("a").await.unwrap().into_lease().unwrap();
+    nodes[0].pause();
+    let outcome = timeout(redlock.time_limit() + MS, redlock.resume_lease(&lease)).await;
+    assert!(matches!(outcome, Ok(Err(Error::NoQuorum { .. }))), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_remaining_hold_at_least_of_a_lease_can_be_capped() {
+    let redlock = Redlock::in_memory();
+    let lease = redlock.lock("a").hold_at_least(10 * TTL).await.unwrap().into_lease().unwrap();
+    redlock.release_lease(&lease.cap_hold_at_least(TTL)).await.unwrap();
+    assert!(redlock.try_lock("a").await.unwrap().is_none());
+    sleep(2 * TTL).await;
+    assert!(redlock.try_lock("a").await.unwrap().is_some());
 }

@@ -387,6 +387,7 @@ async fn a_forked_child_can_neither_release_nor_acquire_the_lock_of_its_parent()
         eventually("every node has the key", async || holders(&cluster, "report").await == "11111")
             .await;
         parent.send_line("fork").await;
+        parent.expect("child may use []").await;
         let lines = [parent.read_line().await, parent.read_line().await, parent.read_line().await];
         parent.expect("child ended true").await;
         assert_eq!(holders(&cluster, "report").await, "11111", "{lines:?}");
