@@ -3,9 +3,10 @@
 use std::future::pending;
 use std::time::Duration;
 
+use futures::FutureExt;
 use quorlock::seam::cli::history::{Ending, MAX_ATTEMPTS, MAX_UNSCHEDULED_JOBS, Plan};
 use quorlock::{Error, InvalidInput, JobOutcome, Redlock, Resources};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, advance, sleep, timeout};
 
 use crate::support::{BOUND, MINUTE, builder_for, cluster, pipes};
 
@@ -135,4 +136,40 @@ async fn a_name_that_cannot_be_shown_is_rejected_only_with_history() {
         assert!(matches!(rejected, Err(Error::InvalidInput(InvalidInput::HistoryName { .. }))));
         assert!(request.run_job("1", async { Ok::<_, ()>(()) }).await.is_ok());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g9_a_job_that_blocks_until_its_lock_expires_is_lost_and_records_no_success() {
+    let redlock = pipes(3).2.build().unwrap();
+    let blocks = async { Ok::<_, ()>(advance(MINUTE).now_or_never()) };
+    let outcome = redlock.lock("a").with_history().run_job("1", blocks).await;
+    assert!(matches!(outcome, Err(Error::Lost { .. })), "{outcome:?}");
+    assert!(redlock.successes("a", ["1"]).await.unwrap().is_empty());
+    assert_eq!(endings(&redlock).await, [Some(Ending::LockLost)]);
+}
+
+/// An attempt that has neither an ending nor the lock would be shown as dead.
+#[tokio::test(start_paused = true)]
+async fn a_failure_is_recorded_before_the_lock_is_released() {
+    let (nodes, _net, builder) = pipes(1);
+    let redlock = builder.build().unwrap();
+    run(&redlock, "1", Err(())).await;
+    assert!(nodes[0].log().iter().any(|command| command.contains("end=failed")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_history_key_of_another_type_is_reported_but_a_node_that_is_down_is_not() {
+    let (nodes, _net, builder) = pipes(3);
+    let redlock = builder.build().unwrap();
+    nodes[0].run(&["SET", &redlock.history().key("a"), "junk"]);
+    nodes[1].crash();
+    redlock.connect().await.unwrap();
+    let malformed_on = redlock.history().attempts("a", 1).await.value.malformed_on;
+    assert!(malformed_on.iter().eq([&redlock.nodes()[0].0]), "{malformed_on:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn forget_job_rejects_a_name_that_cannot_have_a_history() {
+    let outcome = Redlock::in_memory().forget_job("a\n").await;
+    assert!(matches!(outcome, Err(Error::InvalidInput(_))), "{outcome:?}");
 }

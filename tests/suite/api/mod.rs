@@ -7,6 +7,7 @@ mod formatting;
 mod history;
 mod holders;
 mod in_memory;
+mod job_lookups;
 mod lease_transfer;
 mod migration;
 mod node_log;

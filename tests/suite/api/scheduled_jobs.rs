@@ -1,25 +1,29 @@
 //! Tests scheduled jobs on nodes: damaged records, retired jobs, and many jobs that are due together.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use quorlock::{Builder, Error, MissCause, Redlock, ScheduledJob};
+use quorlock::{Builder, Error, Event, MissCause, Redlock, ScheduledJob};
 use quorlock_testkit::command_proxy::{Action, intercept};
 use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, PipeNet};
 use quorlock_testkit::{Backend, skip};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::support::{MAX_TTL, MINUTE, TTL, pipes, plaintext_cluster, redlock_as, set_user};
+use crate::renewal::outages::PausedClock;
+use crate::support::{
+    Events, MAX_TTL, MINUTE, MS, TTL, pipes, plaintext_cluster, redlock_as, set_user,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The time at which the clocks of simulated nodes start: 22:13:20 on November 14, 2023.
+const START_OF_NODE_CLOCKS: Duration = Duration::from_secs(1_700_000_000);
 /// The key of the record of job `a`'s latest run.
 const KEY: &str = "quorlock:done:a latest ";
 
 /// Returns simulated nodes whose clocks agree with this host's, as a scheduled job requires.
 fn synchronized_pipes(size: usize) -> (Vec<EmbeddedNode>, PipeNet, Builder) {
-    const START_OF_NODE_CLOCKS: Duration = Duration::from_secs(1_700_000_000);
     let (nodes, net, builder) = pipes(size);
     let behind = UNIX_EPOCH.elapsed().expect("the clock is set") - START_OF_NODE_CLOCKS;
     nodes.iter().for_each(|node| node.jump_clock(behind, ClockJump::Forward));
@@ -197,8 +201,126 @@ async fn a_job_beyond_the_queue_limit_tries_its_lock_every_30_seconds() {
     let standby = memory.redlock();
     let _queued = start_jobs(&standby, 256);
     sleep(SECOND).await;
-    let start = tokio::time::Instant::now();
+    let start = Instant::now();
     let mut job = due_job(&standby, "last");
-    let _attempt = tokio::time::timeout(MINUTE, job.next()).await.unwrap().unwrap();
+    let _attempt = timeout(MINUTE, job.next()).await.unwrap().unwrap();
     assert_eq!(start.elapsed().as_secs(), 30);
+}
+
+/// Returns a node and a connected handle whose clocks both follow paused time.
+async fn paused_node(events: Events) -> (EmbeddedNode, Redlock) {
+    let (mut nodes, _net, builder) = pipes(1);
+    let clock = PausedClock(Instant::now(), UNIX_EPOCH + START_OF_NODE_CLOCKS);
+    let redlock =
+        builder.clock(Arc::new(clock)).observer(events).build().expect("the settings are valid");
+    redlock.connect().await.expect("the handle is open");
+    (nodes.remove(0), redlock)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_does_not_start_if_the_next_one_became_due_during_its_claim() {
+    for early in (25..500).step_by(50) {
+        let next_due = Instant::now() + 40 * SECOND;
+        let (node, redlock) = paused_node(Events::default()).await;
+        sleep_until(next_due - early * MS).await;
+        node.slow(50 * MS);
+        let mut job = redlock.lock("a").schedule("* * * * *").unwrap();
+        match job.next().await {
+            Ok(attempt) => {
+                assert_eq!(attempt.run_id().ends_with("13:00Z"), Instant::now() < next_due)
+            }
+            Err(error) => assert!(matches!(error, Error::Missed { .. }), "{error}"),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_attempt_is_offered_if_the_lock_ends_during_its_claim() {
+    let (node, redlock) = paused_node(Events::default()).await;
+    node.slow(50 * MS);
+    let mut job = redlock.lock("a").max_hold(20 * MS).schedule("22:00").unwrap();
+    assert!(matches!(job.next().await, Err(Error::Lost { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g9_a_damaged_completion_record_stops_only_its_own_run() {
+    for (date, is_stopped) in [("2023-11-13", false), ("2023-11-14", true)] {
+        let (node, redlock) = paused_node(Events::default()).await;
+        node.run(&["ZADD", &format!("quorlock:done:a {date}"), "1", "x"]);
+        let mut job = redlock.lock("a").schedule("22:00").unwrap();
+        assert_eq!(job.next().await.is_err(), is_stopped, "{date}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g9_the_records_of_a_yearly_job_outlast_its_next_run() {
+    let (node, redlock) = paused_node(Events::default()).await;
+    let job = redlock.lock("a").schedule("0 22 14 11 *").unwrap();
+    job.run_until(sleep(SECOND), async |_| Ok::<_, Error>(()), |error| panic!("{error}")).await;
+    for key in ["quorlock:done:a 2023-11-14", "quorlock:history:a", KEY] {
+        let days = node.run(&["PTTL", key]).int().unwrap() / 86_400_000;
+        assert!(days >= 366, "{key} lasts for {days} days");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_completed_run_is_reported_as_skipped_only_by_the_other_instances() {
+    let events = Events::default();
+    let (_node, redlock) = paused_node(events.clone()).await;
+    for skips in [0, 1] {
+        let job = redlock.lock("a").schedule("22:00").unwrap();
+        job.run_until(sleep(MINUTE), async |_| Ok::<_, Error>(()), |error| panic!("{error}")).await;
+        assert_eq!(events.count(|event| matches!(event, Event::JobSkipped { .. })), skips);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_instance_does_not_repeat_its_own_run_if_the_record_is_lost() {
+    let (node, redlock) = paused_node(Events::default()).await;
+    let mut job = redlock.lock("a").schedule("22:00").unwrap();
+    let _ = job.next().await.unwrap().run(async { Ok::<_, ()>(()) }).await.unwrap();
+    assert_eq!(node.run(&["DEL", "quorlock:done:a 2023-11-14"]).int(), Some(1));
+    timeout(MINUTE, job.next()).await.expect_err("there is no attempt and no error");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_instance_does_not_resume_a_run_that_succeeded_hours_ago_and_has_lost_its_record() {
+    let (node, redlock) = paused_node(Events::default()).await;
+    let job = || redlock.lock("a").schedule("20:00").unwrap();
+    job()
+        .catch_up(Duration::MAX)
+        .run_until(sleep(SECOND), async |_| Ok::<_, Error>(()), drop)
+        .await;
+    assert_eq!(node.run(&["DEL", "quorlock:done:a 2023-11-14"]).int(), Some(1));
+    timeout(MINUTE, job().next()).await.expect_err("there is no attempt and no error");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unfinished_run_is_reported_even_if_the_first_read_of_its_record_fails() {
+    let (_nodes, net, builder) = pipes(1);
+    let is_refusing = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&is_refusing);
+    let refuse_once = Action::reject("BUSY running a script")
+        .when(move |words| words == ["GET", KEY] && flag.swap(false, Ordering::Relaxed));
+    let clock = Arc::new(PausedClock(Instant::now(), UNIX_EPOCH + START_OF_NODE_CLOCKS));
+    let redlock = builder.clock(clock).connector(intercept(&net, refuse_once)).build().unwrap();
+    let job = |schedule| redlock.lock("a").schedule(schedule).unwrap();
+    job("0 * * * *").run_until(sleep(SECOND), async |_| Err("the work fails"), drop).await;
+    is_refusing.store(true, Ordering::Relaxed);
+    assert!(matches!(job("10 * * * *").next().await, Err(Error::Missed { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handle_starts_the_claims_of_at_most_64_jobs_at_a_time() {
+    let next_due = Instant::now() + 40 * SECOND;
+    let (node, redlock) = paused_node(Events::default()).await;
+    for index in 0..70 {
+        let mut job =
+            redlock.lock(index.to_string()).schedule("14 * * * *").unwrap().catch_up(SECOND);
+        tokio::spawn(async move { job.next().await.map(drop) });
+    }
+    sleep_until(next_due - MS).await;
+    node.slow(50 * MS);
+    sleep(10 * MS).await;
+    assert_eq!(node.log().iter().filter(|command| command.contains("T22:14:00Z")).count(), 64);
 }

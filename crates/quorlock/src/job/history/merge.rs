@@ -150,4 +150,27 @@ mod tests {
         assert!(merged.malformed_on.iter().eq(["node-10", "node-11"]));
         assert_eq!(merged.recent.len(), 1);
     }
+
+    #[test]
+    fn a_node_that_receives_an_entry_late_does_not_change_the_order() {
+        for late_entry in ["", OK] {
+            for prompt_entry in ["", OK] {
+                let mut replies = [
+                    reply(50, &[(1, prompt_entry, 10), (2, "", 20)]),
+                    reply(50, &[(1, late_entry, 30)]),
+                ];
+                assert_eq!(merge(&replies, 5).recent[0].pid, 1);
+                replies.reverse();
+                assert_eq!(merge(&replies, 5).recent[0].pid, 1);
+            }
+        }
+    }
+
+    #[test]
+    fn the_latest_scheduled_attempts_are_kept_beyond_the_limit() {
+        let plan = "\tschedule=daily\tzone=UTC\tdue=1\tnext=2";
+        let replies = [reply(10, &[(1, plan, 1), (2, plan, 2), (3, "", 3), (4, "", 4)])];
+        let kept: Vec<_> = merge(&replies, 1).recent.iter().map(|it| it.pid).collect();
+        assert_eq!(kept, [2, 4]);
+    }
 }

@@ -219,7 +219,10 @@ impl LatestRunStore {
 
 #[cfg(test)]
 mod tests {
+    use jiff::tz::TimeZone;
+
     use super::*;
+    use crate::job::schedule::syntax::Expression;
 
     const RECORD: &str = "1;ttl=172800;run=2027-02-01T02:00:00Z,1801447200,1801450800;attempts=3;\
         deaths=2;success=2027-01-31,1801360800,1801447200";
@@ -262,5 +265,22 @@ mod tests {
         let copies = [&ended, RECORD, &ended.replace("=3", "=2"), "damaged"]
             .map(|it| Arc::new(it.to_owned()));
         assert_eq!(LatestRun::newest(&copies, now()), LatestRun::parse(&ended, now()));
+    }
+
+    #[test]
+    fn a_report_of_earlier_runs_does_not_mark_the_latest_one_as_reported() {
+        for text in ["hourly", "30 * * * *"] {
+            let schedule = Schedule::new(&Expression::parse(text).unwrap(), TimeZone::UTC);
+            let latest = LatestRun::parse(RECORD, now()).unwrap();
+            let earlier = Timestamp::UNIX_EPOCH..=latest.run.just_before();
+            assert_eq!(latest.with_report(&earlier, &schedule), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_run_that_is_repeated_after_its_success_gets_all_its_attempts() {
+        let mut latest = LatestRun::parse(RECORD, now()).unwrap();
+        latest.end_attempt(true);
+        assert_eq!(LatestRun::of(&latest.run.clone(), Some(latest)).attempts, 0);
     }
 }

@@ -208,4 +208,18 @@ mod tests {
             assert_eq!(header(Some(ttl), &notes), expected);
         }
     }
+
+    #[test]
+    fn a_record_completes_its_date_if_it_is_for_a_later_run_or_the_same_time_of_day() {
+        let record = record_of(&latest("17:00 UTC", "01T17:00").1);
+        for text in ["02:00 Asia/Tokyo", "17:00 Asia/Tokyo"] {
+            let (schedule, run) = latest(text, "01T12:00");
+            assert_eq!(
+                schedule.judge(&run, std::slice::from_ref(&record)),
+                Completion::Done(record.clone()),
+                "{text}"
+            );
+            assert!(!schedule.is_of_other_schedule(&run, &record), "{text}");
+        }
+    }
 }

@@ -390,4 +390,15 @@ mod tests {
         assert!(plan(MAX_PLAN_BYTES).is_ok());
         assert!(plan(MAX_PLAN_BYTES + 1).unwrap_err().contains("321 bytes"));
     }
+
+    #[test]
+    fn a_wait_ends_before_the_next_run_but_lasts_at_least_five_seconds() {
+        for (text, time, seconds) in
+            [("02:00", "01:50", 300), ("02:00", "01:58", 5), ("hourly", "01:50", 600)]
+        {
+            let now = utc(&format!("2026-12-23T{time}"));
+            let run = schedule(text, "UTC").latest(now).unwrap();
+            assert_eq!(run.wait_limit(now).as_secs(), seconds, "{text} at {time}");
+        }
+    }
 }

@@ -369,3 +369,29 @@ async fn the_next_run_is_known_without_the_nodes() {
     memory.go_down();
     assert_eq!(job(&memory, "02:00").next_run_at(), Some(utc("02-02T02:00")));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_scheduled_job_ignores_wait_for_and_hold_at_least() {
+    let redlock = memory_at("02-01T02:00").redlock();
+    let holder = redlock.lock("a").await.unwrap();
+    let mut job =
+        redlock.lock("a").wait_for(SECOND).hold_at_least(MINUTE / 2).schedule("02:00").unwrap();
+    tokio::spawn(async move { succeed(&mut job).await });
+    sleep(SECOND / 2).await;
+    let later = tokio::spawn(redlock.lock("a").into_future());
+    sleep(2 * SECOND).await;
+    drop(holder);
+    let _guard = timeout(SECOND, later).await.expect("the job frees the lock").unwrap().unwrap();
+    let successes = redlock.successes("a", ["2027-02-01"]).await.unwrap();
+    assert_eq!(successes.len(), 1, "the job keeps its position in the queue");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_does_not_catch_up_on_an_old_run_after_all_clocks_are_set_back() {
+    let memory = memory_at("06-01T02:00");
+    let mut job = job(&memory, "02:00");
+    succeed(&mut job).await;
+    sleep(5 * HOUR).await;
+    memory.set_wall_clock(utc("02-01T04:00"));
+    assert_eq!(succeed(&mut job).await, "2027-02-02");
+}
