@@ -16,7 +16,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, advance, sleep, sleep_until, timeout};
 
 /// Limits each wait, so that a missing report fails the test instead of hanging it.
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
@@ -440,4 +440,55 @@ async fn control(guard: &Guard) -> (time::Instant, time::Instant) {
             _ => return (deadline, now),
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g8_a_loss_is_blamed_on_an_unsent_renewal_only_if_the_runtime_was_blocked() {
+    for cause in ["blocked", "max_hold", "crash", "pause"] {
+        let (nodes, _net, builder) = pipes(1);
+        let builder = if cause == "max_hold" { builder.max_hold(TTL) } else { builder };
+        let guard = builder.build().unwrap().lock("a").await.unwrap();
+        sleep(TTL / 2).await;
+        match cause {
+            "blocked" => advance(TTL).await,
+            "crash" => nodes[0].crash(),
+            _ => nodes[0].pause(),
+        }
+        let error = guard.run(std::future::pending::<()>()).await.unwrap_err();
+        let Error::Lost { is_renewal_unsent, .. } = error else { panic!("{error}") };
+        assert_eq!(is_renewal_unsent, cause == "blocked", "{cause}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_failed_renewal_is_reported_after_the_loss() {
+    let (nodes, _net, builder) = pipes(1);
+    let events = Events::default();
+    let redlock = builder.observer(events.clone()).build().unwrap();
+    let guard = redlock.lock("a").await.unwrap();
+    nodes[0].run(&["DEL", "a"]);
+    guard.extend().await.unwrap_err();
+    assert!(matches!(events.all().last(), Some(Event::Lost { .. })), "{:?}", events.all());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_is_not_listed_as_held_while_its_release_is_pending() {
+    let redlock = pipes(1).2.build().unwrap();
+    let mut release = Box::pin(redlock.lock("a").await.unwrap().release());
+    assert!((&mut release).now_or_never().is_none());
+    assert!(redlock.held_locks().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_is_reported_after_a_renewal_has_succeeded_late() {
+    let (nodes, _net, builder) = pipes(1);
+    let events = Events::default();
+    let guard = builder.observer(events.clone()).build().unwrap().lock("a").await.unwrap();
+    let failures = || events.count(|event| matches!(event, Event::ExtendFailed { .. }));
+    nodes[0].slow(120 * MS);
+    sleep(TTL / 2).await;
+    assert_eq!(failures(), 1);
+    nodes[0].crash();
+    guard.lost().await;
+    assert!(failures() > 1);
 }

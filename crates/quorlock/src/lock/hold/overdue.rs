@@ -76,3 +76,48 @@ impl Renewals {
         self.successes == ticket.successes
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::clock::{Clock, SystemClock};
+
+    const TTL: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn an_overdue_renewal_is_retried_and_reported_only_once() {
+        let mut renewals = Renewals::default();
+        for _ in 0..2 {
+            let mut ticket = renewals.begin();
+            let reaction = renewals.time_out(&mut ticket, SystemClock.now());
+            assert!(reaction.retry && reaction.report);
+            let reaction = renewals.fail(ticket);
+            assert!(!reaction.retry && !reaction.report);
+        }
+    }
+
+    #[test]
+    fn failures_are_ignored_once_another_renewal_has_succeeded() {
+        let now = SystemClock.now();
+        let mut renewals = Renewals::default();
+        let [failed, mut slow, successful] = [(); 3].map(|()| renewals.begin());
+        renewals.succeed(successful, now, TTL);
+        for reaction in
+            [renewals.fail(failed), renewals.time_out(&mut slow, now), renewals.fail(slow)]
+        {
+            assert!(!reaction.retry && !reaction.report);
+        }
+    }
+
+    #[test]
+    fn timeouts_are_reported_again_after_a_slow_period() {
+        let start = SystemClock.now();
+        let mut renewals = Renewals::default();
+        for (ttls, is_reported) in [(0, true), (2, false), (5, true)] {
+            let now = start + ttls * TTL;
+            let mut ticket = renewals.begin();
+            assert_eq!(renewals.time_out(&mut ticket, now).report, is_reported, "{ttls}");
+            renewals.succeed(ticket, now, TTL);
+        }
+    }
+}

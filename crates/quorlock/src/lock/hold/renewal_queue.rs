@@ -334,3 +334,46 @@ impl Scheduled {
         self.extend_at.is_some_and(|extend_at| extend_at <= saturating_add(now, window))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lock::scripted::{acquire, lock_value, nodes, spec};
+    use crate::quorum::spec::LockSpec;
+    use crate::quorum::validity::Validity;
+    use crate::runtime::Entropy;
+    use crate::runtime::clock::{Clock, SystemClock};
+
+    const MS: Duration = Duration::from_millis(1);
+
+    async fn held(ttl: Duration) -> Arc<HeldLock> {
+        let (nodes, _) = nodes(1);
+        let spec = LockSpec { validity: Validity::new(ttl, 0.01).unwrap(), ..spec() };
+        let won = acquire(&nodes, &spec, lock_value(), SystemClock.now()).await.unwrap();
+        Arc::new(HeldLock::new(&nodes, spec, won, None, &Arc::new(Entropy::seeded(1))))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn g5_the_alarm_is_due_by_the_notice_margin_the_next_wakeup_and_any_earlier_alarm() {
+        let queue = Arc::new(RenewalQueue::new(None));
+        let mut entries = Entries::default();
+        let now = SystemClock.now();
+        for (ttl, wakeup, alarm) in
+            [(60_000, 0, 100), (1_000, 50, 10), (60_000, 50, 10), (1_000, 3, 3)]
+        {
+            entries.wakes_at = Some(now + wakeup * MS);
+            queue.set_alarm(&mut entries, &*held(ttl * MS).await, now);
+            assert_eq!(entries.alarm, Some(now + alarm * MS), "a TTL of {ttl} ms");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn locks_that_are_due_together_are_renewed_in_batches() {
+        let queue = RenewalQueue::new(None);
+        let now = SystemClock.now();
+        for _ in 0..=MAX_BATCH_SIZE {
+            let _ = queue.add(&held(1_000 * MS).await, Some(now));
+        }
+        assert_eq!([queue.due(now).len(), queue.due(now).len()], [MAX_BATCH_SIZE, 1]);
+    }
+}

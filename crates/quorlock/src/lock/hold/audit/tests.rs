@@ -399,3 +399,27 @@ proptest! {
         prop_assert!(missing(validity(ttl).deadline(sent), left, read).is_some());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_late_grant_is_a_baseline_only_before_the_last_third() {
+    for (left, counts) in [(400 * MS, true), (300 * MS, false)] {
+        let (nodes, _) = nodes(1);
+        let now = SystemClock.now();
+        let value = lock_value();
+        value.note_late_grant(0);
+        let baselines = Arc::new(Baselines::new(NodeSet::EMPTY, now + left, spec().validity));
+        let audit = Audit::begin(&nodes, &value, &baselines, now, now + left);
+        advance_ms(100).await;
+        let judgment = audit.judge(&nodes, &spec(), 0, kept(900));
+        assert_eq!(matches!(judgment, Judgment::Counts), counts, "{left:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_an_expired_baseline_does_not_vouch_for_a_key_that_was_set_late() {
+    let fixture = Fixture::of(1);
+    advance_ms(1_000).await;
+    fixture.find([0], 900);
+    *lock(&fixture.scripted[0].has_data) = Some(false);
+    assert!(fixture.extend_before(100 * MS).await.is_err());
+}

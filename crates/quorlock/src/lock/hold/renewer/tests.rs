@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio::time::sleep;
 
 use crate::error::{LostReason, NodeErrorKind};
-use crate::lock::hold::Acquired;
+use crate::lock::hold::{Acquired, Joining};
 use crate::lock::scripted::{KEPT, Scripted, acquire, after, lock_value, nodes, spec};
 use crate::observe::{Event, EventSink, Observer};
 use crate::quorum::Nodes;
@@ -76,7 +77,7 @@ pub(crate) fn extends(node: &Scripted) -> usize {
 async fn a_lock_is_renewed_every_third_of_the_ttl() {
     let (nodes, scripted) = nodes(5);
     let held = hold(&nodes, None, AutoExtend::On).await;
-    tokio::time::sleep(spec().validity.ttl() * 20).await;
+    sleep(spec().validity.ttl() * 20).await;
     assert!(held.life.is_valid());
     let count = extends(&scripted[0]);
     assert!((60..=67).contains(&count), "{count} renewals in 20 TTLs");
@@ -91,7 +92,7 @@ async fn data_loss_triggers_a_renewal_even_after_the_handle_is_dropped() {
     let _kept = renewer.register(held, AutoExtend::On, SystemClock.now());
     drop(renewer);
     forgot();
-    tokio::time::sleep(MS).await;
+    sleep(MS).await;
     assert_eq!(extends(&scripted[0]), 1);
 }
 
@@ -100,7 +101,7 @@ async fn g5_a_loss_is_reported_before_the_validity_ends_whatever_the_nodes_do() 
     for moment in 0..100 {
         let (nodes, scripted) = nodes(5);
         let held = hold(&nodes, None, AutoExtend::On).await;
-        tokio::time::sleep(moment * 23 * MS).await;
+        sleep(moment * 23 * MS).await;
         silence(&scripted[..3]);
         let lost = held.life.ended();
         let until = async {
@@ -128,9 +129,9 @@ async fn g5_a_loss_is_reported_during_a_renewal_even_if_no_caller_waits_for_it()
     let held = kept(&nodes, held(&nodes, long_timeout, None).await, AutoExtend::On);
     silence(&scripted);
     let until = held.life.held_until().unwrap();
-    tokio::time::sleep(until - NOTICE - MS - SystemClock.now()).await;
+    sleep(until - NOTICE - MS - SystemClock.now()).await;
     assert_eq!((extends(&scripted[0]), held.life.held_until()), (1, Some(until)));
-    tokio::time::sleep(2 * MS).await;
+    sleep(2 * MS).await;
     assert_eq!(held.life.held_until(), None);
 }
 
@@ -159,12 +160,12 @@ async fn a_failed_renewal_keeps_the_deadline_and_is_retried() {
     let held = hold(&nodes, None, AutoExtend::On).await;
     let until = held.life.held_until();
     silence(&scripted[..2]);
-    tokio::time::sleep(600 * MS).await;
+    sleep(600 * MS).await;
     assert_eq!(held.life.held_until(), until);
     assert!(held.life.is_valid());
     assert!(extends(&scripted[0]) >= 2);
     scripted[..2].iter().for_each(|node| node.plan(Verb::Extend, [after(0, KEPT)]));
-    tokio::time::sleep(300 * MS).await;
+    sleep(300 * MS).await;
     assert!(held.life.held_until() > until);
 }
 
@@ -233,7 +234,7 @@ async fn g6_a_reply_after_the_deadline_does_not_revive_the_lock() {
     SystemClock.sleep_until(until - 20 * MS).await;
     let extended = held.extend(spec().validity).await;
     assert!(matches!(extended, Err(Error::Lost { .. })), "{extended:?}");
-    tokio::time::sleep(100 * MS).await;
+    sleep(100 * MS).await;
     assert!(!held.life.is_valid());
     assert_eq!(held.life.held_until(), None);
 }
@@ -247,7 +248,7 @@ async fn extends_after(granted: NodeSet) -> usize {
     let won = acquire(&nodes, &spec(), lock_value(), SystemClock.now()).await.unwrap();
     let won = Acquired { granted, lock_value: lock_value(), ..won };
     let held = HeldLock::new(&nodes, spec(), won, None, &Arc::new(Entropy::seeded(1)));
-    tokio::time::sleep(300 * MS).await;
+    sleep(300 * MS).await;
     let until = held.life.held_until();
     while held.extend(spec().validity).await.is_err() {
         assert_eq!(held.life.held_until(), until, "the old deadline is still valid");
@@ -298,7 +299,7 @@ async fn no_renewal_is_sent_after_the_release() {
     assert_eq!(ended.now_or_never(), Some(LostReason::Released));
     held.kept.unregister();
     assert_eq!(Arc::strong_count(&held.kept.held), 1, "the queue should have dropped the lock");
-    tokio::time::sleep(5_000 * MS).await;
+    sleep(5_000 * MS).await;
     assert!(scripted.iter().all(|node| node.asked().last() == Some(&Verb::Release)));
 }
 
@@ -312,7 +313,7 @@ async fn one_task_renews_many_locks_and_exits_after_the_last() {
         let held = Arc::new(held(&nodes, spec(), None).await);
         all.push(renewer.register(held, AutoExtend::On, SystemClock.now()));
     }
-    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    sleep(spec().validity.ttl() * 3).await;
     assert!(all.iter().all(|kept| kept.held.life.is_valid()));
     let each = extends(&scripted[0]) as f64 / 200.0;
     assert!((9.0..=10.5).contains(&each), "{each} renewals per lock in 3 TTLs");
@@ -320,10 +321,10 @@ async fn one_task_renews_many_locks_and_exits_after_the_last() {
     // Two tasks have started: the renewal task, and the empty task from `Spawner::let_run`.
     assert_eq!(spawner.counts(), [2, 1]);
     all.drain(1..).for_each(|kept| assert!(kept.leave()));
-    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    sleep(spec().validity.ttl() * 3).await;
     assert!(all[0].held.life.is_valid(), "renewals should continue after the renewer is dropped");
     all.drain(..).for_each(|kept| assert!(kept.leave()));
-    tokio::time::sleep(MS).await;
+    sleep(MS).await;
     assert_eq!(spawner.counts(), [2, 2]);
 }
 
@@ -335,7 +336,7 @@ async fn a_new_lock_that_is_due_first_is_renewed_in_time() {
     for spec in [long, spec()] {
         let held = Arc::new(held(&nodes, spec, None).await);
         let kept = renewer.register(held, AutoExtend::On, SystemClock.now());
-        tokio::time::sleep(2_000 * MS).await;
+        sleep(2_000 * MS).await;
         assert!(kept.held.life.is_valid());
         // Leak the registration so that the lock stays in the queue.
         std::mem::forget(kept);
@@ -357,7 +358,7 @@ async fn consecutive_locks_rarely_wake_the_renewal_task() {
     assert!(spawner.counts()[0] < 20, "{:?}", spawner.counts());
     let last = Arc::new(held(&nodes, spec(), None).await);
     let kept = renewer.register(last, AutoExtend::On, SystemClock.now());
-    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    sleep(spec().validity.ttl() * 3).await;
     assert!(kept.held.life.is_valid(), "a later lock should still be renewed");
 }
 
@@ -429,10 +430,10 @@ async fn a_panicking_observer_does_not_stop_any_renewals() {
     };
     let panics = register(&nodes, spec()).await;
     let other = register(&calm, spec()).await;
-    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    sleep(spec().validity.ttl() * 3).await;
     assert!(panics.held.life.is_valid(), "renewals should continue after the observer panics");
     silence(&scripted);
-    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    sleep(spec().validity.ttl() * 3).await;
     assert!(!panics.held.life.is_valid() && panics.held.life.held_until().is_none());
     assert!(other.held.life.is_valid());
 }
@@ -462,4 +463,151 @@ fn each_runtime_renews_the_locks_that_were_acquired_on_it() {
         "the queue of a dropped runtime should be discarded"
     );
     drop((last, stays));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_the_deadline_of_a_renewal_counts_from_its_request() {
+    let (nodes, scripted) = nodes(1);
+    let held = held(&nodes, spec(), None).await;
+    scripted[0].plan(Verb::Extend, [after(40, KEPT)]);
+    sleep(100 * MS).await;
+    held.extend(spec().validity).await.unwrap();
+    assert_eq!(held.life.valid_for(), spec().validity.length() - 40 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_that_already_lasts_until_max_hold_needs_no_renewal_but_still_ends() {
+    let (nodes, scripted) = nodes(1);
+    let held = held(&nodes, spec(), Some(500 * MS)).await;
+    silence(&scripted);
+    held.extend(spec().validity).await.unwrap();
+    held.extend_and_repair(Result::unwrap).await;
+    sleep(500 * MS).await;
+    let outcome = held.extend(spec().validity).await;
+    assert!(matches!(outcome, Err(Error::Lost { reason: LostReason::MaxHold, .. })), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g5_a_max_hold_that_ends_before_the_first_renewal_is_reported_in_time() {
+    let (nodes, _) = nodes(1);
+    let held = hold(&nodes, Some(100 * MS), AutoExtend::On).await;
+    sleep(99 * MS).await;
+    assert!(held.has_ended());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g4_a_repair_covers_hold_at_least_and_is_released_on_a_node_that_missed_the_acquire() {
+    let (nodes, scripted) = nodes(3);
+    scripted[0].plan(Verb::Acquire, [after(0, Reply::Failed(NodeErrorKind::Down.into()))]);
+    scripted[0].plan(Verb::Extend, [after(0, Reply::Missing)]);
+    let hold_at_least = 8_000 * MS;
+    let held = held(&nodes, LockSpec { hold_at_least, ..spec() }, None).await;
+    held.extend(spec().validity).await.unwrap();
+    let repair = scripted[0].last().unwrap();
+    assert!(repair.verb == Verb::Repair && repair.ttl >= hold_at_least);
+    drop(held.release());
+    assert!(scripted[0].last().unwrap().verb.is_release());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denied_repair_is_retried_with_a_delay_that_starts_again_after_a_success() {
+    let (nodes, scripted) = nodes(3);
+    let held = held(&nodes, spec(), None).await;
+    let now = SystemClock.now();
+    scripted[0].plan(Verb::Repair, [after(0, Reply::Denied)]);
+    for _ in 0..2 {
+        scripted[0].plan(Verb::Extend, [after(0, Reply::Missing)]);
+        for failures in 0..40 {
+            held.extend_and_repair(Result::unwrap).await;
+            assert_eq!(held.repair_at(now), Some(now + MS * (5 << failures.min(20))));
+        }
+        scripted[0].plan(Verb::Extend, [after(0, KEPT)]);
+        held.extend_and_repair(Result::unwrap).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_node_that_needs_a_repair_does_not_make_the_last_renewal_late() {
+    let (nodes, scripted) = nodes(3);
+    scripted[0].plan(Verb::Acquire, [after(0, Reply::Denied)]);
+    silence(&scripted[..1]);
+    let held = held(&nodes, spec(), None).await;
+    sleep(spec().validity.length() - 40 * MS).await;
+    held.extend_and_repair(Result::unwrap).await;
+    assert!(held.life.valid_for() > 900 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_without_auto_renew_sends_only_the_renewal_that_a_repair_needs() {
+    let (nodes, scripted) = nodes(3);
+    scripted[0].plan(Verb::Acquire, [after(0, Reply::Denied)]);
+    let held = hold(&nodes, None, AutoExtend::Off).await;
+    held.life.ended().await;
+    assert_eq!(extends(&scripted[0]), 1);
+    assert!(matches!(held.life.lost_error(), Error::Lost { is_renewal_unsent: false, .. }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_loss_during_a_renewal_triggers_another_one_right_after_it() {
+    let (nodes, scripted) = nodes(1);
+    scripted[0].plan(Verb::Extend, [after(20, KEPT)]);
+    let renewer = renewer(&nodes);
+    let held = Arc::new(held(&nodes, spec(), None).await);
+    let _kept = renewer.register(held, AutoExtend::On, SystemClock.now());
+    for _ in 0..2 {
+        renewer.on_data_loss()();
+        sleep(15 * MS).await;
+    }
+    assert_eq!(extends(&scripted[0]), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_an_idle_renewal_task_exits_when_its_handle_is_dropped() {
+    let (nodes, _) = nodes(1);
+    let renewer = renewer(&nodes);
+    let held = Arc::new(held(&nodes, spec(), None).await);
+    assert!(renewer.register(held, AutoExtend::On, SystemClock.now()).leave());
+    let metrics = tokio::runtime::Handle::current().metrics();
+    sleep(1_000 * MS).await;
+    assert_eq!(metrics.num_alive_tasks(), 1);
+    drop(renewer);
+    sleep(MS).await;
+    assert_eq!(metrics.num_alive_tasks(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g4_a_queued_request_may_not_set_the_keys_after_a_transfer() {
+    let (nodes, scripted) = nodes(1);
+    drop(held(&nodes, spec(), None).await.transfer().unwrap());
+    assert!(scripted[0].last().unwrap().lock_value.is_retired());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g4_the_release_of_a_downgraded_lock_covers_the_longest_ttl_of_its_keys() {
+    let (nodes, scripted) = nodes(1);
+    let writing = held(&nodes, spec(), None).await;
+    writing.extend(Validity::new(9_000 * MS, 0.01).unwrap()).await.unwrap();
+    drop(writing.downgrade().unwrap().release());
+    assert_eq!(scripted[0].last().unwrap().ttl, 9_000 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_task_that_awaited_a_shared_lock_can_join_it_only_until_the_last_guard_leaves() {
+    let held = held(&nodes(1).0, spec(), None).await;
+    for _ in 0..2 {
+        assert!(held.join(Joining::Awaited));
+        assert!(!held.leave());
+    }
+    assert!(held.leave());
+    assert!(!held.join(Joining::Awaited));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g8_a_renewal_that_is_still_waiting_for_replies_is_not_reported_as_unsent() {
+    let (nodes, scripted) = nodes(1);
+    silence(&scripted);
+    let spec = LockSpec { time_limit: 5_000 * MS, ..spec() };
+    let held = kept(&nodes, held(&nodes, spec, None).await, AutoExtend::On);
+    held.life.ended().await;
+    assert!(matches!(held.life.lost_error(), Error::Lost { is_renewal_unsent: false, .. }));
 }
