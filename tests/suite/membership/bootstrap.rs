@@ -1,11 +1,15 @@
 //! Tests `bootstrap`, which lets new nodes vote immediately. Several clients may call it
 //! concurrently, and it must fail if any client may hold a lock.
 
+use std::time::Duration;
+
 use futures::future::join_all;
 use quorlock::{Error, NodeError, NodeErrorKind, Redlock};
+use tokio::time::sleep;
 
-use crate::support::{BOUND, MINUTE, builder_for, new_nodes, pipes};
+use crate::support::{BOUND, MINUTE, TTL, builder_for, new_nodes, pipes};
 use crate::waiting::notifications::handle;
+use crate::waiting::progress::client;
 
 #[tokio::test]
 async fn concurrent_bootstraps_of_new_nodes_all_succeed() {
@@ -53,4 +57,27 @@ async fn g1_bootstrap_refuses_nodes_with_a_record_from_an_earlier_process() {
         assert!(failures.len() == 3 && failures.iter().all(has_reason), "{refused:?}");
         redlock.close(BOUND).await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_bootstrap_gives_the_holder_of_a_lock_time_to_reconnect() {
+    let (nodes, _net, builder) = pipes(1);
+    let (holder, holder_net) = client(&nodes, Duration::ZERO).await;
+    let _guard = holder.lock("a").ttl(MINUTE).await.unwrap();
+    holder_net.relay(&nodes[0].name()).refuse();
+    nodes[0].bounce().unwrap();
+    let bootstrap = tokio::spawn(builder.build().unwrap().bootstrap());
+    sleep(TTL).await;
+    holder_net.repair(&nodes[0].name());
+    assert!(matches!(bootstrap.await.unwrap(), Err(Error::NotNew { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_client_that_saw_a_node_lose_its_data_cannot_bootstrap_it() {
+    let (nodes, _net, builder) = pipes(1);
+    let redlock = builder.build().unwrap();
+    let _lease = redlock.lock("a").ttl(MINUTE).await.unwrap().into_lease().unwrap();
+    nodes[0].bounce().unwrap();
+    sleep(TTL).await;
+    assert!(matches!(redlock.bootstrap().await, Err(Error::NotNew { .. })));
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorlock::tools::MEMBERSHIP_KEY_PREFIX as RECORD;
 use quorlock::{Builder, Error, Event, Redlock};
-use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply, Role};
 use quorlock_testkit::group::{Group, PREFIX};
 use tokio::time::{Instant, sleep};
 
@@ -254,4 +254,16 @@ async fn raising_max_ttl_is_reported_once_and_lowering_it_is_not() {
         sleep(2 * MAX_TTL).await;
         assert_eq!(events.count(|event| matches!(event, Event::RaisingMaxTtl { .. })), warnings);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_conflict_is_remembered_while_its_node_is_a_replica() {
+    let (nodes, net, _) = pipes(1);
+    let added = [add_server(&net, "b"), add_server(&net, "c")];
+    let redlock = client(&net, &["node-0", "b", "c"]).build().unwrap();
+    redlock.try_lock("r").await.unwrap_err();
+    nodes[0].set_role(Role::Replica);
+    nodes[0].override_reply("get", Reply::Error("MASTERDOWN the link is down".to_owned()));
+    sleep(5 * SECOND).await;
+    assert_eq!(added.each_ref().map(record), [None, None]);
 }

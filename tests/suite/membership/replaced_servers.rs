@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorlock::{Builder, Event, NodeStatus, Redlock};
+use quorlock::{Builder, Event, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::task::JoinSet;
 
@@ -16,6 +16,7 @@ use crate::support::{
     Events, MAX_TTL, MINUTE, builder_for, cluster_builder, eventually, holders, pipes,
     plaintext_cluster,
 };
+use crate::waiting::progress::cut;
 
 const NODES: usize = 5;
 const TTL: Duration = Duration::from_secs(2);
@@ -225,4 +226,24 @@ async fn g1_a_durable_node_is_quarantined_if_another_server_replaced_it_temporar
     net.add("node-0", nodes[0].clone());
     eventually("the original is quarantined", async || has_just_started(quarantine(&clients[0])))
         .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_server_with_two_addresses_is_used_through_one_of_them_at_a_time() {
+    let (nodes, net, builder) = pipes(3);
+    net.add(&nodes[1].name(), nodes[0].clone());
+    let redlock = builder.build().unwrap();
+    redlock.connect().await.unwrap();
+    let duplicates = || {
+        let nodes = redlock.nodes();
+        [0, 1].map(|index| matches!(&nodes[index].1, NodeStatus::Refused(error) if error.kind() == NodeErrorKind::SameServer))
+    };
+    let used = usize::from(duplicates()[0]);
+    // Make both connections check the node again.
+    nodes[0].wipe();
+    tokio::time::sleep(MINUTE / 10).await;
+    assert_eq!(duplicates(), [used != 0, used != 1]);
+    cut(&net, &nodes[used]);
+    tokio::time::sleep(MINUTE / 10).await;
+    assert_eq!(duplicates(), [false, false]);
 }

@@ -2,14 +2,16 @@
 //! must not trust them, and must report the reason.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorlock::seam::text;
-use quorlock::{Builder, Error, NodeError, NodeErrorKind, Redlock};
-use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply, Role};
+use quorlock::seam::{MEMBERSHIP_KEY_PREFIX, text};
+use quorlock::{Builder, Error, NodeError, NodeErrorKind, NodeStatus, Redlock};
+use quorlock_testkit::command_proxy::{Action, intercept};
+use quorlock_testkit::embedded::{EmbeddedNode, Mode, PipeNet, Reply, Role};
 use tokio::time::{Instant, sleep};
 
-use crate::support::{MINUTE, MS, SOMEBODY, TTL, pipes};
+use crate::support::{MAX_TTL, MINUTE, MS, SOMEBODY, TTL, pipes};
 use crate::waiting::notifications::handle;
 
 /// Returns a node that has run for an hour without a client, and a builder for it.
@@ -71,7 +73,7 @@ async fn bootstrap_refuses_a_server_without_a_run_id() {
 async fn bootstrap_leaves_a_membership_record_with_other_nodes_unchanged() {
     let (node, builder) = unused_node();
     EmbeddedNode::bootstrap(&[node.clone(), EmbeddedNode::pipe("other")], MINUTE);
-    let record = || node.run(&["GET", quorlock::seam::MEMBERSHIP_KEY_PREFIX]);
+    let record = || node.run(&["GET", MEMBERSHIP_KEY_PREFIX]);
     let before = record();
     assert!(matches!(before, Reply::Bulk(_)), "{before:?}");
     let failure = bootstrap_failure(&builder.build().unwrap()).await;
@@ -232,4 +234,168 @@ async fn a_client_without_quarantine_reconnects_to_a_node_that_has_become_a_repl
     sleep(MINUTE).await;
     assert_eq!(node.accepted(), accepted + 1);
     assert!(redlock.try_lock("a").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_eviction_policy_without_a_memory_limit_is_accepted() {
+    let (nodes, _net, builder) = pipes(1);
+    nodes[0].set_eviction_policy("allkeys-lru");
+    assert!(
+        builder.refuse_evicting_nodes().build().unwrap().try_lock("a").await.unwrap().is_some()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_waives_the_quarantine_does_not_keep_reading_an_evictable_record() {
+    let (nodes, net, _) = pipes(1);
+    nodes[0].set_max_memory(1 << 30);
+    nodes[0].set_eviction_policy("allkeys-lru");
+    let builder = Redlock::builder([nodes[0].url() + "?quarantine=off"]).max_ttl(MAX_TTL);
+    let redlock = builder.connector(Arc::new(net)).build().unwrap();
+    redlock.connect().await.unwrap();
+    let before = nodes[0].commands();
+    sleep(5_000 * MS).await;
+    assert_eq!(nodes[0].commands(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_only_a_waiving_client_of_one_server_may_use_a_cluster_with_one_small_shard() {
+    let primary = "id host:1@2 master - 0 0 1 connected 0-100\n";
+    let replica = "id host:1@2 slave id 0 0 1 connected\n";
+    for (members, option, is_accepted) in [
+        (&[primary, replica][..], "?quarantine=off", true),
+        (&[primary, replica], "", false),
+        (&[primary, primary], "?quarantine=off", false),
+        (&[primary, replica, replica], "?quarantine=off", false),
+    ] {
+        let (nodes, net, _) = pipes(1);
+        nodes[0].set_mode(Mode::Cluster);
+        let members = members.concat();
+        let reply = Action::Reply(format!("${}\r\n{members}\r\n", members.len()).into_bytes());
+        let builder = Redlock::builder([nodes[0].url() + option]).max_ttl(MAX_TTL);
+        let redlock =
+            builder.connector(intercept(&net, reply.on("CLUSTER NODES"))).build().unwrap();
+        assert_eq!(redlock.try_lock("a").await.is_ok(), is_accepted, "{members}{option}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_flush_between_the_node_check_and_the_tracking_of_its_record_is_noticed() {
+    let (nodes, net, builder) = pipes(1);
+    let is_flushed = AtomicBool::new(false);
+    let flush_once = move |words: &[String]| {
+        if words == ["GET", MEMBERSHIP_KEY_PREFIX] && !is_flushed.swap(true, Ordering::Relaxed) {
+            // Unlike `FLUSHALL`, this notifies only the clients that already track the record.
+            nodes[0].run(&["DEL", MEMBERSHIP_KEY_PREFIX]);
+            nodes[0].reset_counts();
+        }
+        Action::Forward
+    };
+    let redlock = builder.connector(intercept(&net, flush_once)).build().unwrap();
+    redlock.connect().await.unwrap();
+    assert!(!redlock.has_quorum());
+    assert!(matches!(redlock.try_lock("a").await, Err(Error::Quarantined { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_proxy_that_hangs_up_on_client_commands_is_not_asked_for_its_clients() {
+    let (nodes, net, builder) = pipes(1);
+    let hang_up = Action::Abort.when(|words| ["HELLO", "CLIENT"].contains(&&*words[0]));
+    let redlock = builder.max_ttl(MINUTE).connector(intercept(&net, hang_up)).build().unwrap();
+    let error = redlock.lock("a").await.unwrap_err();
+    assert!(error.to_string().contains("max_ttl"), "{error}");
+    nodes[0].wipe();
+    sleep(MINUTE / 10).await;
+    let accepted = nodes[0].accepted();
+    let failure = bootstrap_failure(&redlock).await;
+    assert!(failure.to_string().contains("other clients may hold locks"), "{failure}");
+    sleep(TTL).await;
+    assert_eq!(nodes[0].accepted(), accepted, "the connection stays open");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_temporary_refusal_during_a_change_of_max_ttl_is_worth_retrying() {
+    for command in ["CLIENT LIST", "INFO clients"] {
+        let (_nodes, net, builder) = pipes(1);
+        let rule = move |words: &[String]| match &*words.join(" ") {
+            line if line == command => Action::reject("BUSY Redis is busy running a script"),
+            "CLIENT LIST" | "INFO clients" => Action::reject("NOPERM denied"),
+            _ => Action::Forward,
+        };
+        let redlock = builder.max_ttl(MINUTE).connector(intercept(&net, rule)).build().unwrap();
+        let error = redlock.try_lock("a").await.unwrap_err();
+        assert!(error.is_worth_retrying(), "{command}: {error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connect_ends_the_quarantine_of_a_server_that_has_long_been_unused() {
+    let redlock = unused_node().1.build().unwrap();
+    redlock.connect().await.unwrap();
+    assert!(redlock.has_quorum());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_was_unreachable_at_first_still_has_its_quarantine_shortened() {
+    let (node, builder) = unused_node();
+    let net = PipeNet::new([node.clone()]);
+    net.relay(&node.name()).refuse();
+    let redlock = builder.connector(Arc::new(net.clone())).build().unwrap();
+    redlock.try_lock("a").await.unwrap_err();
+    net.repair(&node.name());
+    sleep(TTL).await;
+    assert!(redlock.try_lock("a").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slower_node_has_its_quarantine_shortened_with_the_others() {
+    for option in ["", "?quarantine=off"] {
+        let nodes = ["a", "b", "c"].map(EmbeddedNode::pipe);
+        nodes.iter().for_each(|node| node.has_run_for(60 * MINUTE));
+        nodes[2].slow(5 * MS);
+        let builder = Redlock::builder(nodes.iter().map(|node| node.url() + option));
+        let redlock = builder.connector(Arc::new(PipeNet::new(nodes))).build().unwrap();
+        assert!(redlock.try_lock("a").await.unwrap().is_some());
+        sleep(TTL).await;
+        let nodes = redlock.nodes();
+        assert!(nodes.iter().all(|(_, status)| matches!(status, NodeStatus::Voting)), "{nodes:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_only_node_is_not_reconnected_for_every_attempt() {
+    let (node, builder) = unused_node();
+    node.set_role(Role::Replica);
+    let redlock = builder.without_quarantine().build().unwrap();
+    for _ in 0..9 {
+        redlock.try_lock("a").await.unwrap_err();
+        sleep(100 * MS).await;
+    }
+    assert_eq!(node.accepted(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_adopts_max_ttl_does_not_mistake_a_busy_server_for_a_mismatch() {
+    let (_nodes, net, builder) = pipes(1);
+    let busy = Action::reject("BUSY running a script")
+        .when(|words| words == ["GET", MEMBERSHIP_KEY_PREFIX]);
+    let builder = builder.max_ttl(MINUTE).adopt_max_ttl().connector(intercept(&net, busy));
+    let error = builder.build().unwrap().try_lock("a").await.unwrap_err();
+    assert!(error.is_worth_retrying(), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_is_not_repeated_while_a_majority_stays_down_or_in_quarantine() {
+    for fault in [EmbeddedNode::crash, EmbeddedNode::wipe] {
+        let (nodes, _net, builder) = pipes(3);
+        let redlock = builder.build().unwrap();
+        redlock.connect().await.unwrap();
+        nodes[1..].iter().for_each(fault);
+        sleep(TTL).await;
+        redlock.try_lock("a").await.unwrap_err();
+        sleep(TTL).await;
+        let attempts =
+            nodes[0].log().iter().filter(|command| command.starts_with("SET a ")).count();
+        assert!(attempts <= 1, "{attempts}");
+    }
 }
