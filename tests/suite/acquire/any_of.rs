@@ -171,3 +171,27 @@ async fn any_of_accepts_1_to_64_names() {
     let _guard = redlock.any_of(["a", "a"]).await.unwrap();
     assert!(redlock.try_any_of(["a", "a"]).await.unwrap().is_none());
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_chosen_lock_has_the_options_of_the_request() {
+    let request = Redlock::in_memory().any_of(["a", "b"]);
+    assert_eq!(request.clone().max_hold(500 * MS).await.unwrap().valid_for(), 500 * MS);
+    let guard = request.ttl(500 * MS).without_auto_renew().await.unwrap();
+    sleep(500 * MS).await;
+    assert!(!guard.is_valid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_any_of_does_not_request_the_locks_that_it_has_seen_held() {
+    let (nodes, net, _) = pipes(1);
+    let _all = handle(&nodes, &net).lock(["a", "b", "c"]).await.unwrap();
+    assert!(handle(&nodes, &net).try_any_of(["a", "b", "c"]).await.unwrap().is_none());
+    assert_eq!(nodes[0].log().iter().filter(|command| command.starts_with("SET ")).count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handle_keeps_choosing_the_lock_that_it_has_released() {
+    let redlock = Redlock::in_memory();
+    let first = redlock.any_of(["a", "b", "c"]).await.unwrap().resources().clone();
+    assert_eq!(*redlock.any_of(["a", "b", "c"]).await.unwrap().resources(), first);
+}

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::support::{MS, TTL, pipes};
 use crate::waiting::notifications::{FALLBACK_POLL, handle, handle_with_retry, spawn_waiter};
+use crate::waiting::progress::clients;
 use crate::waiting::queues::queue_entries;
 
 const HOLD: Duration = Duration::from_millis(50);
@@ -310,4 +311,20 @@ async fn a_writer_does_not_block_the_readers_of_a_name_that_has_none() {
     sleep(50 * MS).await;
     assert!(handle(&nodes, &net).try_read("a").await.unwrap().is_none());
     assert!(reader.try_read("b").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_the_next_call_of_a_handle_is_not_overtaken_after_an_instant_hold() {
+    let (nodes, ..) = pipes(3);
+    let handles = clients(3, &nodes, Duration::ZERO).await;
+    let guard = handles[2].lock("r").await.unwrap();
+    let turns = Turns::default();
+    for (id, handle) in [0, 1, 1, 0, 0, 1, 0, 0, 0, 1].into_iter().enumerate() {
+        let turns = turns.clone();
+        tokio::spawn(handles[handle].lock("r").run(async move { turns.note(id) }));
+        sleep(100 * MS).await;
+    }
+    drop(guard);
+    sleep(TTL).await;
+    assert_eq!(turns.all(), Vec::from_iter(0..10));
 }

@@ -5,6 +5,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::join_all;
 use quorlock::{Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
@@ -537,4 +538,47 @@ async fn a_waiter_makes_no_attempts_while_a_quorum_shows_that_the_lock_is_held()
     let _waiter = spawn_waiter(&handles[0]);
     sleep(10 * SECOND).await;
     assert_eq!(rounds(&nodes), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_a_waiter_gives_a_slow_node_time_if_the_quorum_needs_it() {
+    let (nodes, ..) = pipes(3);
+    let handles = clients(2, &nodes, Duration::ZERO).await;
+    let guard = handles[0].lock("r").await.unwrap();
+    let waiter = spawn_waiter(&handles[1]);
+    sleep(100 * MS).await;
+    nodes[0].run(&["SET", "r", "left over", "PX", "60000"]);
+    nodes[2].slow(60 * MS);
+    drop(guard);
+    assert!(timeout(SECOND, waiter).await.unwrap().unwrap().1.is_valid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_backs_off_while_it_is_denied_a_lock_that_seems_free() {
+    let (nodes, ..) = pipes(1);
+    let (redlock, _net) = client(&nodes, 10 * MS).await;
+    nodes[0].override_reply("set", Reply::Nil);
+    timeout(2 * SECOND, redlock.lock("r")).await.unwrap_err();
+    // Without pauses, a read and an attempt would take two round trips.
+    assert!((15..50).contains(&rounds(&nodes)), "{}", rounds(&nodes));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_is_displaced_from_the_front_stops_reading_the_lock() {
+    let (nodes, ..) = pipes(1);
+    let handles = clients(2, &nodes, Duration::ZERO).await;
+    let guard = handles[0].read("r").ttl(60 * SECOND).await.unwrap();
+    let mut older = Box::pin(handles[1].lock("r").into_future());
+    assert!((&mut older).now_or_never().is_none());
+    sleep(50 * MS).await;
+    let (younger, net) = client(&nodes, Duration::ZERO).await;
+    spawn_waiter(&younger);
+    sleep(10 * MS).await;
+    tokio::spawn(older);
+    sleep(10 * MS).await;
+    let relay = net.relay(&nodes[0].name());
+    let before = relay.requests();
+    guard.extend().await.unwrap();
+    sleep(10 * MS).await;
+    assert_eq!(relay.requests(), before);
 }

@@ -4,10 +4,14 @@ use std::time::Duration;
 
 use futures::future::join;
 use quorlock::{Error, Event, Redlock, Retry};
+use quorlock_testkit::embedded::Reply;
+use tokio::time::sleep;
 
 use crate::support::{
-    BOUND, Events, MINUTE, assert_no_residue, cluster, eventually, owners, patient, pipes,
+    BOUND, Events, MINUTE, MS, SOMEBODY, TTL, assert_no_residue, cluster, connected, eventually,
+    owners, patient, pipes,
 };
+use crate::waiting::queues::queue_entries;
 
 /// Awaits `work`, and returns the elapsed time on tokio's clock along with the output.
 async fn timed<T>(work: impl IntoFuture<Output = T>) -> (Duration, T) {
@@ -53,7 +57,7 @@ async fn a_wait_timeout_of_zero_makes_one_attempt() {
     drop(free);
 
     nodes[..3].iter().for_each(|node| node.crash());
-    tokio::time::sleep(BOUND).await;
+    sleep(BOUND).await;
     let (took, none) = timed(redlock.lock("invoice:42").wait_for(Duration::ZERO)).await;
     assert!(matches!(none, Err(Error::NoQuorum { .. })), "{none:?}");
     assert_eq!(took, Duration::ZERO);
@@ -68,7 +72,7 @@ async fn g1_a_waiter_acquires_the_lock_after_it_is_released_and_not_before() {
     let waiting = tokio::spawn(waiter.lock("invoice:42").into_future());
     eventually("the waiter is denied", async || denials(&events) >= 1).await;
     // The waiter refreshes its queue entry at least twice in this time.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    sleep(Duration::from_secs(2)).await;
     assert!(guard.is_valid() && !waiting.is_finished());
     guard.release().await.unwrap();
     let next = tokio::time::timeout(BOUND, waiting)
@@ -92,7 +96,7 @@ async fn a_wait_without_a_timeout_sees_the_release_within_the_longest_retry_dela
         (tokio::time::Instant::now(), got)
     };
     let releasing = async {
-        tokio::time::sleep(Duration::from_secs(15)).await;
+        sleep(Duration::from_secs(15)).await;
         assert!(guard.is_valid());
         drop(guard);
         tokio::time::Instant::now()
@@ -132,7 +136,7 @@ async fn closing_the_handle_ends_a_wait_for_a_quorum() {
         drop(redlock.lock("a").await.unwrap());
         nodes.iter().for_each(|node| node.fail_with(Some("LOADING not yet".to_owned())));
         let waiting = tokio::spawn(redlock.lock("a").wait_for(wait_for).into_future());
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(1)).await;
         let start = tokio::time::Instant::now();
         drop(redlock.close(Duration::ZERO).await);
         let ended = waiting.await.unwrap();
@@ -149,7 +153,7 @@ async fn g7_without_a_quorum_a_lock_gives_up_after_ten_seconds_by_default() {
     redlock.lock("first").await.unwrap().release().await.unwrap();
     nodes[..3].iter().for_each(|node| node.crash());
     // Give the handle time to find out that it cannot reconnect.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(1)).await;
     let (took, none) = timed(redlock.lock("invoice:42")).await;
     assert!(matches!(none, Err(Error::NoQuorum { .. })), "{none:?}");
     let ten = Duration::from_secs(10);
@@ -187,4 +191,56 @@ async fn closing_the_handle_ends_a_wait_for_a_held_lock() {
         tokio::time::timeout(BOUND, waiting).await.expect("the call should return").unwrap();
     assert!(matches!(ended, Err(Error::Closed)), "{ended:?}");
     assert!(guard.is_valid(), "a held guard should stay valid");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g8_a_timeout_while_connecting_does_not_blame_the_healthy_node() {
+    let (nodes, _net, builder) = pipes(3);
+    nodes[0].slow(10 * MS);
+    nodes[1].pause();
+    nodes[2].pause();
+    let error = builder.build().unwrap().lock("r").wait_for(Duration::ZERO).await.unwrap_err();
+    assert!(matches!(&error, Error::NoQuorum { failures, .. } if failures.len() == 2), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_long_attempts_on_a_single_server_end_with_the_default_wait() {
+    let (nodes, _net, builder) = pipes(1);
+    let (redlock, _) = connected(builder.ttl(MINUTE), 1).await;
+    nodes[0].slow(15_000 * MS);
+    let (took, outcome) = timed(redlock.lock("r")).await;
+    assert!(outcome.is_err() && took < 12_000 * MS, "{outcome:?} after {took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_without_a_wait_makes_an_attempt_although_others_are_queued() {
+    let (redlock, events) = connected(pipes(1).2, 1).await;
+    let _guard = redlock.lock("r").await.unwrap();
+    tokio::spawn(redlock.lock("r").into_future());
+    sleep(10 * MS).await;
+    let denials = || events.count(|event| matches!(event, Event::Denied { .. }));
+    let before = denials();
+    redlock.lock("r").wait_for(Duration::ZERO).await.unwrap_err();
+    assert_eq!(denials(), before + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_a_waiter_keeps_its_position_through_one_attempt_without_a_quorum() {
+    let (nodes, _net, builder) = pipes(1);
+    let (redlock, _) = connected(builder.retry(Retry::between(50 * MS, 50 * MS)), 1).await;
+    nodes[0].run(&["SET", "r", SOMEBODY, "PX", "60000"]);
+    tokio::spawn(redlock.lock("r").into_future());
+    for _ in 0..2 {
+        sleep(200 * MS).await;
+        nodes[0].override_reply("set", Reply::Error("OOM command not allowed".to_owned()));
+        nodes[0].run(&["SET", "r", SOMEBODY, "PX", "60000"]);
+        sleep(10 * MS).await;
+        assert_eq!(queue_entries(&nodes), 1);
+        nodes[0].override_reply("unused", Reply::Int(0));
+    }
+    sleep(200 * MS).await;
+    nodes[0].override_reply("set", Reply::Error("OOM command not allowed".to_owned()));
+    nodes[0].run(&["DEL", "r"]);
+    sleep(TTL / 4).await;
+    assert_eq!(queue_entries(&nodes), 0, "repeated failures cost the position");
 }

@@ -332,3 +332,27 @@ impl Reads {
 }
 
 opaque_debug!(Reads);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn g7_finished_reads_are_forgotten_whatever_their_names_and_settings() {
+        for names in [1, 1_000] {
+            let reads = Reads::default();
+            for index in 0..1_000 {
+                let keys = Keys::parse((index % names).to_string().into(), "").unwrap();
+                let ttl = Duration::from_millis(index);
+                let settings = SharedReadSettings {
+                    ttl,
+                    max_hold: None,
+                    auto_extend: AutoExtend::On,
+                    runtime: None,
+                };
+                reads.with(&keys, settings, |_| ());
+            }
+            assert!(lock(&reads.0).reads.values().flatten().count() <= PRUNE_THRESHOLD);
+        }
+    }
+}

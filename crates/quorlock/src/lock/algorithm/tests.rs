@@ -399,3 +399,40 @@ mod certify {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn g7_a_round_stops_waiting_after_a_third_of_the_ttl() {
+    for silent in [Verb::Acquire, Verb::Certify] {
+        for split_timeout in [None, Some(5_000 * MS)] {
+            let (nodes, scripted) = nodes(2);
+            scripted[0].plan(Verb::Acquire, [after(0, Reply::Counted(1))]);
+            scripted[1].plan(Verb::Acquire, [after(0, Reply::Counted(2))]);
+            scripted[0].plan(silent, [None]);
+            let spec = LockSpec { fencing: Fencing::Wanted { certify_on: 2 }, ..long_timeout() };
+            let start = SystemClock.now();
+            let round = super::acquire(
+                &nodes,
+                &spec,
+                spec.time_limit,
+                split_timeout.as_ref(),
+                lock_value(),
+                start,
+            );
+            assert!(round.await.is_err());
+            assert_eq!(SystemClock.now() - start, 334 * MS, "{silent:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denied_round_does_not_raise_any_counter() {
+    let (nodes, scripted) = nodes(3);
+    for (node, reply) in scripted.iter().zip([Reply::Counted(1), Reply::Counted(2), Reply::Denied])
+    {
+        node.plan(Verb::Acquire, [after(0, reply)]);
+    }
+    let spec = LockSpec { fencing: Fencing::Wanted { certify_on: 3 }, ..spec() };
+    let outcome = acquire(&nodes, &spec, lock_value(), SystemClock.now()).await;
+    assert!(matches!(outcome, Err(AcquireFailure::Denied { by: Some(2), .. })));
+    assert_eq!(scripted[0].asked(), [Verb::Acquire, Verb::Undo]);
+}
