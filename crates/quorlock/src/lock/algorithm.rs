@@ -54,8 +54,6 @@ pub(crate) enum AcquireFailure {
         took: Option<Duration>,
         /// The rollback (step 5) in progress. Its replies reveal whose keys are on each node.
         undo: Option<Broadcast>,
-        /// Whether a reader was denied because a writer is waiting.
-        held_back: bool,
         /// The index of the first node that denied the lock.
         by: Option<usize>,
     },
@@ -94,7 +92,7 @@ pub(crate) fn acquire(
         let mut broadcast = nodes.ask(nodes.all(), request, WakePolicy::Decided { needed });
         let ballot = Ballot::needing(needed, nodes);
         let counters = Counters::default();
-        let mut round = Round { undo, ballot, fence, counters, denied_by: None, held_back: false };
+        let mut round = Round { undo, ballot, fence, counters, denied_by: None };
         let end = saturating_add(start, time_limit).min(latest);
         let is_over = match split_timeout {
             Some(timeout) => {
@@ -131,7 +129,6 @@ struct Round<'a> {
     fence: Option<Fence>,
     counters: Counters,
     denied_by: Option<usize>,
-    held_back: bool,
 }
 
 impl Round<'_> {
@@ -144,7 +141,6 @@ impl Round<'_> {
                 None
             }
             Reply::Denied | Reply::HeldBack { .. } => {
-                self.held_back |= matches!(reply, Reply::HeldBack { .. });
                 self.denied_by.get_or_insert(index);
                 // If the lock is acquired without this node, a repair sets the key there later.
                 self.undo.lock_value.note_gap(index);
@@ -202,7 +198,6 @@ impl Round<'_> {
             Verdict::Denied => Err(AcquireFailure::Denied {
                 took: is_decided.then_some(took),
                 undo: Some(self.undo.send()),
-                held_back: self.held_back,
                 by: self.denied_by,
             }),
             _ => Err(AcquireFailure::NoQuorum(self.ballot.errors(nodes, time_limit_end))),
@@ -260,8 +255,7 @@ impl Drop for Undo<'_> {
 impl AcquireFailure {
     /// The initial state of a call that has not sent a request yet because other calls on its
     /// handle were already waiting.
-    pub(crate) const UNKNOWN_HOLDER: Self =
-        Self::Denied { took: None, undo: None, held_back: false, by: None };
+    pub(crate) const UNKNOWN_HOLDER: Self = Self::Denied { took: None, undo: None, by: None };
 
     pub(crate) fn is_denied(&self) -> bool {
         matches!(self, Self::Denied { .. })

@@ -264,7 +264,6 @@ impl SharedGuard {
 pub(crate) enum SharedFailure {
     Denied {
         took: Option<Duration>,
-        held_back: bool,
         by: Option<usize>,
         /// Whether the attempt gave up on slow nodes, which might have completed a quorum.
         is_hurried: bool,

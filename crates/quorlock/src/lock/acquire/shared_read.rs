@@ -163,9 +163,9 @@ async fn run_shared_attempt(
         return Err(SharedFailure::ForeignKey(failures));
     }
     Err(match failure {
-        AcquireFailure::Denied { took, held_back, by, .. } => {
+        AcquireFailure::Denied { took, by, .. } => {
             let is_hurried = took.is_none() && params.split_timeout.is_some();
-            SharedFailure::Denied { took, held_back, by, is_hurried }
+            SharedFailure::Denied { took, by, is_hurried }
         }
         AcquireFailure::NoQuorum(failures) => SharedFailure::NoQuorum(failures),
         AcquireFailure::ForeignKey(failures) => SharedFailure::ForeignKey(failures),
@@ -203,9 +203,7 @@ fn joinable_lock(reading: &SharedRead, now: Instant) -> Option<Arc<HeldLock>> {
 impl From<SharedFailure> for AcquireFailure {
     fn from(failed: SharedFailure) -> Self {
         match failed {
-            SharedFailure::Denied { took, held_back, by, .. } => {
-                Self::Denied { took, undo: None, held_back, by }
-            }
+            SharedFailure::Denied { took, by, .. } => Self::Denied { took, undo: None, by },
             SharedFailure::NoQuorum(failures) => Self::NoQuorum(failures),
             SharedFailure::ForeignKey(failures) => Self::ForeignKey(failures),
             SharedFailure::TooLate { took } => Self::TooLate { took },

@@ -160,7 +160,7 @@ async fn back_off(
     retries: u32,
     end: Instant,
 ) -> Result<Option<Broadcast>, Error> {
-    let AcquireFailure::Denied { took, undo: Some(mut undo), held_back, .. } = failure else {
+    let AcquireFailure::Denied { took, undo: Some(mut undo), .. } = failure else {
         return Err(acquire_error(client, params, failure, Duration::ZERO));
     };
     let clock = &client.nodes.clock;
@@ -174,8 +174,7 @@ async fn back_off(
         let occupancy =
             read_occupancy(client, params, &mut undo, saturating_add(polled_at, reply_timeout))
                 .await?;
-        // A waiting writer takes priority over all new readers.
-        if occupancy.is_held() || held_back {
+        if occupancy.is_held() {
             return Ok(None);
         }
         let now = clock.now();
