@@ -303,7 +303,9 @@ impl<'a> Round<'a> {
                 replies.until(end, |index, reply| votes.record(lock_value, index, reply)).await;
             }
             // The check is boxed because it is rare.
-            if !votes.needs_check() || Box::pin(votes.check(end)).await == Verdict::Won {
+            if !votes.needs_check()
+                || Box::pin(votes.check(replies, lock_value, end)).await == Verdict::Won
+            {
                 break;
             }
             if votes.nodes.clock.now() >= end {
@@ -399,26 +401,38 @@ impl Votes<'_> {
     }
 
     /// Asks the unchecked nodes whether they have kept their data, and counts their votes until the
-    /// round is decided or `end` has passed.
-    async fn check(&mut self, end: Instant) -> Verdict {
+    /// round is decided or `end` has passed. Other `replies` still count meanwhile, because an
+    /// unchecked node may stop.
+    async fn check(
+        &mut self,
+        replies: &mut Broadcast,
+        lock_value: &LockValue,
+        end: Instant,
+    ) -> Verdict {
         let nodes = self.nodes;
         let unchecked = self.unchecked;
-        let check = async |index: usize| (index, nodes.list[index].has_kept_its_data().await);
+        let check =
+            |index: usize| async move { (index, nodes.list[index].has_kept_its_data().await) };
         let checks = (0..nodes.len()).filter(|index| unchecked.contains(*index)).map(check);
         let mut checks: FuturesUnordered<_> = checks.collect();
         let mut timer = nodes.clock.sleep_until(end);
-        loop {
+        while self.needs_check() {
             let checked = tokio::select! {
                 biased;
                 checked = checks.next() => checked,
+                Some((index, reply)) = replies.next() => {
+                    let _ = self.record(lock_value, index, reply);
+                    if self.unchecked.contains(index) {
+                        checks.push(check(index));
+                    }
+                    continue;
+                }
                 () = &mut timer => None,
             };
             let Some((index, has_data)) = checked else { break };
             self.unchecked = self.unchecked.without(index);
             let failure = self.audit.checked(&self.spec, index, has_data);
-            if self.ballot.record(index, failure).is_break() {
-                break;
-            }
+            let _ = self.ballot.record(index, failure);
         }
         self.ballot.tally.verdict()
     }

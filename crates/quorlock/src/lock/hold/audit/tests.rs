@@ -91,6 +91,16 @@ fn kinds(errors: &[NodeError]) -> Vec<NodeErrorKind> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_stops_before_its_check_does_not_hold_up_a_healthy_quorum() {
+    let fixture = Fixture::of(3);
+    advance_ms(1_000).await;
+    fixture.find([0], 900);
+    fixture.find([1, 2], 100);
+    *lock(&fixture.scripted[0].has_data) = None;
+    assert!(fixture.extend_before(100 * MS).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
 async fn fast_clocks_on_a_minority_are_reported_and_the_renewal_succeeds() {
     let fixture = Fixture::of(5);
     advance_ms(300).await;
