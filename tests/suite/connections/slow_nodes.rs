@@ -360,3 +360,16 @@ async fn g7_a_long_attempt_counts_toward_the_ten_seconds_without_a_quorum() {
     fixture.nodes[0].pause();
     assert!(timeout(11_000 * MS, call).await.unwrap().unwrap().is_err());
 }
+
+#[tokio::test(start_paused = true)]
+async fn g9_a_job_succeeds_once_on_a_single_slow_server() {
+    for round_trip in [600, 1_000, 2_000, 3_300] {
+        let fixture = Fixture::new(1);
+        fixture.set_round_trip(round_trip);
+        for expected in [Some(Ok(())), None] {
+            let request = fixture.redlock.lock("a").wait_for(MINUTE);
+            let job = request.run_once("1", async { Ok::<(), ()>(()) });
+            assert_eq!(timeout(MINUTE, job).await.unwrap().unwrap(), expected, "{round_trip} ms");
+        }
+    }
+}

@@ -154,6 +154,19 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// trip, so frequent lookups could otherwise pass it from node to node forever.
 const MIN_REPAIR_TTL: Duration = Duration::from_secs(1);
 
+/// How many request timeouts a slow server gets. By default, that covers a third of the TTL.
+const SLOW_TIMEOUTS: u32 = 7;
+
+/// Returns how long to wait for a record to be read or written.
+///
+/// A single server grants a lock even if it is slow, so its records must not keep a job from running.
+fn reply_timeout(nodes: &Nodes, time_limit: Duration) -> Duration {
+    match &nodes.list[..] {
+        [node] if node.is_slow() => time_limit.saturating_mul(SLOW_TIMEOUTS),
+        _ => time_limit,
+    }
+}
+
 /// The nodes' replies to a lookup.
 pub(super) struct Lookup {
     /// The record of each node that has one.
@@ -232,7 +245,7 @@ async fn time_left(
 }
 
 pub(super) async fn lookup(nodes: &Arc<Nodes>, key: &Keys, time_limit: Duration) -> Lookup {
-    let end = saturating_add(nodes.clock.now(), time_limit);
+    let end = saturating_add(nodes.clock.now(), reply_timeout(nodes, time_limit));
     let mut ballot = Ballot::new(nodes);
     let mut copies = Vec::new();
     let mut with = NodeSet::EMPTY;
@@ -295,7 +308,7 @@ pub(crate) async fn write(
     Err(failures)
 }
 
-/// Queues a record for every node. The future waits for up to `time_limit` for a quorum to confirm it.
+/// Queues a record for every node. The future waits for a quorum until the [`reply_timeout`].
 pub(super) fn send<'a>(
     nodes: &'a Arc<Nodes>,
     verb: Verb,
@@ -304,7 +317,7 @@ pub(super) fn send<'a>(
     time_limit: Duration,
 ) -> impl Future<Output = Result<(), Vec<NodeError>>> + use<'a> {
     let request = record_request(nodes, verb, key, Some(record), time_limit);
-    let end = saturating_add(request.asked, time_limit);
+    let end = saturating_add(request.asked, reply_timeout(nodes, time_limit));
     let mut replies =
         nodes.ask(nodes.all(), request, WakePolicy::Decided { needed: nodes.quorum() });
     async move {

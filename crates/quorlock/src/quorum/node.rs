@@ -99,6 +99,11 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// Starts to replace the connection if it is [stale](STALE_AFTER). Call this after a timeout.
     fn replace_stale_connection(&self) {}
 
+    /// Returns whether the node's latest reply was late or missing.
+    fn is_slow(&self) -> bool {
+        false
+    }
+
     /// Returns whether a stale connection is being replaced, or was within [`CONNECT_TIMEOUT`].
     fn had_stale_connection(&self) -> bool {
         false

@@ -301,6 +301,10 @@ impl Node for RedisNode {
         self.core.suspect_if_stale();
     }
 
+    fn is_slow(&self) -> bool {
+        self.core.is_slow()
+    }
+
     fn had_stale_connection(&self) -> bool {
         self.core.had_stale_connection()
     }

@@ -202,7 +202,7 @@ impl LatestRunStore {
         Ok(LatestRun::newest(&found.copies, now))
     }
 
-    /// Queues the record for every node. The future waits for at most one request timeout.
+    /// Queues the record for every node. The future waits for the replies, but does not retry.
     ///
     /// `valid_for` is the remaining validity of the lock, after which the record is no longer resent.
     pub(super) fn write(

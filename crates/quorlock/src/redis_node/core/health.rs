@@ -1,6 +1,6 @@
 //! Decides from a connected node's replies when it starts and stops failing requests.
 //!
-//! This only produces events, and never affects a lock. Every reply counts, including those that
+//! This never affects a lock. Every reply counts, including those that
 //! arrive after a quorum has decided the round.
 
 use std::time::{Duration, Instant};
@@ -31,6 +31,11 @@ impl Health {
     /// persists, the next failure reports it again.
     pub(super) fn forget_problem(&mut self) {
         self.problem = None;
+    }
+
+    /// Returns whether the latest reply was late or missing.
+    pub(super) fn is_slow(&self) -> bool {
+        self.slow_since.is_some()
     }
 
     pub(super) fn note_reply(

@@ -67,6 +67,10 @@ impl NodeCore {
         true
     }
 
+    pub(crate) fn is_slow(&self) -> bool {
+        lock(&self.state).health.is_slow()
+    }
+
     pub(crate) fn had_stale_connection(&self) -> bool {
         let stale_at = lock(&self.state).stale_at;
         stale_at.is_some_and(|at| self.clock.now() < saturating_add(at, CONNECT_TIMEOUT))
