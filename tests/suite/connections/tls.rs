@@ -151,7 +151,9 @@ async fn a_url_turns_off_verification_only_for_its_own_node() {
     all_vote(&redlock, 3).await;
 
     let mixed = with_options(["#insecure", "", ""]);
-    let refused = mixed.try_lock("secret").await.unwrap_err().to_string();
+    let refused = mixed.try_lock("secret").await.unwrap_err();
+    assert!(refused.node_failures().iter().any(|it| it.to_string().contains("`tls_roots`")));
+    let refused = refused.to_string();
     let position = |advice| refused.find(advice).unwrap_or_else(|| panic!("{refused}"));
     assert!(position("`tls_roots`") < position("`skip_verify=true`"), "{refused}");
 }
