@@ -15,7 +15,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, advance, sleep, timeout};
 
 use crate::support::MS;
-use crate::support::{TTL, builder, cluster, pipes};
+use crate::support::{TTL, cluster, patient, pipes};
 use crate::waiting::notifications::{commands, handle, handle_with_retry};
 
 /// Returns the number of readers that `node` has recorded for the lock `r`.
@@ -253,7 +253,7 @@ async fn readers_keep_their_lock_on_nodes_without_free_memory() {
     if cluster.backend() != Backend::Processes {
         return skip("this test needs `maxmemory` on the processes backend");
     }
-    let handles: Vec<_> = (0..12).map(|_| builder(&cluster).build().unwrap()).collect();
+    let handles: Vec<_> = (0..12).map(|_| patient(&cluster).build().unwrap()).collect();
     let few = [handles[0].read("few").await.unwrap(), handles[1].read("few").await.unwrap()];
     let many = join_all(handles.iter().map(|it| it.read("many").into_future())).await;
     let mut many: Vec<_> = many.into_iter().map(Result::unwrap).collect();
