@@ -82,7 +82,7 @@ fn explain_separator(error: &mut clap::Error) {
         _ => false,
     };
     if may_be_missing {
-        let tip = "put '--' between the lock name and the command";
+        let tip = "check the options, and put '--' between the lock name and the command";
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
 }

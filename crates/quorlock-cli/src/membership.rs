@@ -75,7 +75,7 @@ impl Observer for SoleNodeNotice {
         if age <= self.started.elapsed() + Self::ROUNDING {
             self.printed.call_once(|| {
                 say(format_args!(
-                    "{node} has just recorded that it is the only node. If it is one of several, \
+                    "{node} is recorded as the only node. If it is one of several, \
                      follow \"Correct a wrong membership record\" in docs/maintenance.md"
                 ));
             });

@@ -5,11 +5,12 @@ use std::future::pending;
 use std::time::Duration;
 
 use clap::Args;
-use quorlock::{NodeStatus, Redlock};
+use quorlock::seam::cli::{Cause, failure_of};
+use quorlock::{Error, NodeStatus, Redlock};
 use serde::{Deserialize, Serialize};
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::config::{Cluster, ClusterArgs, duration, environment};
 use crate::failure::{Failure, Signal, join_statuses};
@@ -19,6 +20,27 @@ use crate::unix::lock_info::withheld;
 
 /// How long to wait on exit for pending releases to reach the slowest nodes.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How many request timeouts [`connect`] waits for a slow handshake, which takes several round trips.
+const HANDSHAKE_TIMEOUTS: u32 = 10;
+const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Like [`Redlock::connect`], but waits longer for nodes that are replying slowly.
+pub(crate) async fn connect(redlock: &Redlock) -> Result<Vec<(String, NodeStatus)>, Error> {
+    redlock.connect().await?;
+    let handshakes = async {
+        while redlock.nodes().iter().any(|(_, status)| has_slow_handshake(status)) {
+            sleep(HANDSHAKE_POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout(redlock.time_limit().saturating_mul(HANDSHAKE_TIMEOUTS), handshakes).await;
+    Ok(redlock.nodes())
+}
+
+fn has_slow_handshake(status: &NodeStatus) -> bool {
+    let NodeStatus::Down(error) = status else { return false };
+    failure_of(error).cause() == Some(Cause::SlowHandshake)
+}
 
 impl ClusterArgs {
     /// Loads and validates the settings, and prints warnings about any that are ignored or look

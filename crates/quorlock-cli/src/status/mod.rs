@@ -17,7 +17,7 @@ use self::report::Report;
 use crate::config::{Cluster, ClusterArgs, duration};
 use crate::doctor::refusals;
 use crate::failure::{Code, Failure, cause_of, describe_status, describe_statuses, without_node};
-use crate::nodes::with_handle;
+use crate::nodes::{connect, with_handle};
 use crate::print::{print, print_json, say};
 use crate::run::OnceArgs;
 
@@ -95,18 +95,14 @@ pub(crate) async fn show_nodes(
     redlock: &Redlock,
     is_json: bool,
 ) -> Result<(), Failure> {
-    let statuses = redlock.connect().await?;
+    let statuses = connect(redlock).await?;
     // A node that passed the handshake may still reject writes, so send it test commands.
     let refusals = statuses
         .iter()
         .map(|(node, _)| timeout(redlock.time_limit(), refusal(redlock, node, cluster)));
     let record = cluster.expected_record();
     let (refusals, notice) = join(join_all(refusals), record.max_ttl_notice(redlock)).await;
-    match notice {
-        Some(notice) if is_json => say(notice),
-        Some(notice) => print(&notice)?,
-        None => {}
-    }
+    notice.into_iter().for_each(say);
     // Each JSON object must be complete by itself.
     let messages = if is_json {
         statuses.iter().map(|(_, status)| describe_status(status)).collect()
@@ -257,7 +253,7 @@ fn is_stdout_closed() -> bool {
 /// Returns each distinct name with its holders, in the order of the names' bytes.
 async fn holders(redlock: &Redlock, names: &[String]) -> Result<Vec<(String, Holders)>, Error> {
     // Unlike a query, this also shortens any quarantine that the new connections have started.
-    redlock.connect().await?;
+    connect(redlock).await?;
     let of = async |name: &str| Ok((name.to_owned(), report::holders(redlock, name, names).await?));
     try_join_all(Resources::from(names).names().map(of)).await
 }

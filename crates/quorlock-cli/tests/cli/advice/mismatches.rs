@@ -57,6 +57,8 @@ fn every_command_says_how_to_undo_a_raised_max_ttl() {
         let message = on_one_line(&output(&server.url(), args));
         assert!(message.contains("10800s") && message.contains("Undo an accid"), "{message}");
     }
+    let listing = cli(&server.url(), &["status"]).output().unwrap().stdout;
+    assert!(listing.starts_with(name(&server).as_bytes()), "scripts expect only nodes there");
 }
 
 #[test]

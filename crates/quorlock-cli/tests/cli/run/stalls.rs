@@ -42,6 +42,14 @@ fn a_command_keeps_running_at_a_round_trip_of_one_second() {
     assert_eq!(run.wait().code(), Some(0));
 }
 
+#[test]
+fn distant_nodes_can_be_inspected_with_a_longer_time_limit() {
+    let nodes = Nodes::proxied();
+    nodes.set_round_trip(Duration::from_millis(800));
+    let output = nodes.quorlock(["status"]).env("QUORLOCK_TIME_LIMIT", "3s").output().unwrap();
+    assert!(output.status.success(), "{}", text(&output));
+}
+
 /// Starts `command` in its own process group, as a shell with job control does.
 fn as_job(command: &Command) -> Started {
     Started::new(with_default_signals(command).process_group(0))
