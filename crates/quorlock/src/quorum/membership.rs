@@ -137,8 +137,8 @@ impl ExpectedMembership {
         let recorded: Vec<&str> = nodes.split(',').collect();
         let advice = if own.len() == recorded.len() {
             format!(
-                "if the same servers have new addresses, or the old ones have stopped for good, set \
-                 `node_names` to {}; otherwise, {CHANGE_NODES}",
+                "if the same servers have new addresses, or you have followed \"Replace a host\", \
+                 set `node_names` to {}; otherwise, {CHANGE_NODES}",
                 self.suggested_names(&recorded)
             )
         } else {
