@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorlock::{Builder, Error, Event, Guard, Redlock};
+use quorlock::{Builder, Error, Event, Guard, JobOutcome, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
 use quorlock_testkit::proxy::Relay;
 use tokio::time::{Instant, sleep, timeout};
@@ -366,9 +366,9 @@ async fn g9_a_job_succeeds_once_on_a_single_slow_server() {
     for round_trip in [600, 1_000, 2_000, 3_300] {
         let fixture = Fixture::new(1);
         fixture.set_round_trip(round_trip);
-        for expected in [Some(Ok(())), None] {
+        for expected in [JobOutcome::Succeeded(()), JobOutcome::AlreadyDone] {
             let request = fixture.redlock.lock("a").wait_for(MINUTE);
-            let job = request.run_once("1", async { Ok::<(), ()>(()) });
+            let job = request.run_job("1", async { Ok::<(), ()>(()) });
             assert_eq!(timeout(MINUTE, job).await.unwrap().unwrap(), expected, "{round_trip} ms");
         }
     }

@@ -152,7 +152,8 @@ async fn a_url_turns_off_verification_only_for_its_own_node() {
 
     let mixed = with_options(["#insecure", "", ""]);
     let refused = mixed.try_lock("secret").await.unwrap_err();
-    assert!(refused.node_failures().iter().any(|it| it.to_string().contains("`tls_roots`")));
+    let Error::NoQuorum { failures, .. } = &refused else { panic!("{refused}") };
+    assert!(failures.iter().any(|it| it.to_string().contains("`tls_roots`")));
     let refused = refused.to_string();
     let position = |advice| refused.find(advice).unwrap_or_else(|| panic!("{refused}"));
     assert!(position("`tls_roots`") < position("`skip_verify=true`"), "{refused}");
