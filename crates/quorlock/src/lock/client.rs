@@ -354,4 +354,33 @@ mod tests {
             assert!(lock(&reads.0).reads.values().flatten().count() <= PRUNE_THRESHOLD);
         }
     }
+
+    #[test]
+    fn pruning_keeps_attempts_in_progress_and_is_not_repeated_for_every_read() {
+        let reads = Reads::default();
+        let attempt: AttemptFuture = Box::pin(std::future::pending());
+        let attempt = futures::FutureExt::shared(attempt);
+        let now = crate::lock::scripted::nodes(1).0.clock.now();
+        for index in 0..2 * PRUNE_THRESHOLD {
+            let keys = Keys::parse(index.to_string().into(), "").unwrap();
+            let settings = SharedReadSettings {
+                ttl: Duration::ZERO,
+                max_hold: None,
+                auto_extend: AutoExtend::On,
+                runtime: None,
+            };
+            let attempt = attempt.downgrade().filter(|_| index < PRUNE_THRESHOLD);
+            reads.with(&keys, settings, |read| read.attempt = attempt.map(|it| (it, now, now)));
+        }
+        assert_eq!(lock(&reads.0).reads.len(), 2 * PRUNE_THRESHOLD);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_forked_process_does_not_drop_the_nodes_of_its_parent() {
+        let (client, _) = crate::lock::scripted::client(1);
+        let nodes = Arc::downgrade(&client.nodes);
+        client.nodes.connection_task.process().fork();
+        drop(client);
+        assert!(nodes.upgrade().is_some());
+    }
 }

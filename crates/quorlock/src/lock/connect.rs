@@ -131,3 +131,46 @@ fn may_end_early(client: &Client, node: &NodeStatus) -> bool {
     let decided = client.settings.max_ttl.saturating_sub(QUARANTINE_DECISION_TIME);
     matches!(node, NodeStatus::Quarantined { ends_in, .. } if *ends_in > decided)
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::lock::scripted::{Scripted, client, timed};
+
+    fn start_quarantine(client: &Client, node: &Scripted, is_waived: bool) {
+        node.state().status =
+            Some(NodeStatus::Quarantined { ends_in: client.settings.max_ttl, is_waived });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn g7_the_wait_for_another_client_to_shorten_a_quarantine_is_bounded() {
+        let (client, nodes) = client(1);
+        start_quarantine(&client, &nodes[0], false);
+        assert_eq!(timed(connect_until(&client, 1, None)).await.0, 0);
+        nodes[0].state().is_unsettled = true;
+        assert_eq!(timed(connect_all(&client)).await.0, 500);
+        nodes[0].state().never_connects = true;
+        assert_eq!(timed(connect_all(&client)).await.0, 2_500);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn quarantines_are_polled_at_doubling_intervals_until_a_quorum_votes() {
+        let (client, nodes) = client(3);
+        nodes.iter().for_each(|node| start_quarantine(&client, node, false));
+        let shorten = tokio::time::sleep(Duration::from_millis(10))
+            .map(|()| nodes[..2].iter().for_each(|node| node.state().status = None));
+        let ((took, _), ()) = tokio::join!(timed(connect_all(&client)), shorten);
+        assert_eq!(took, 1 + 2 + 4 + 8);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_handle_that_waives_a_quarantine_waits_briefly_for_the_remaining_nodes() {
+        let (client, nodes) = client(3);
+        start_quarantine(&client, &nodes[0], true);
+        nodes[2].state().is_unsettled = true;
+        nodes[2].state().never_connects = true;
+        assert_eq!(timed(connect_until(&client, 2, None)).await, (200, true));
+    }
+}

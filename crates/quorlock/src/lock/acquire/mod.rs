@@ -347,3 +347,6 @@ async fn try_any(client: &Arc<Client>, params: &LockParams) -> Result<Option<Gua
 pub(crate) fn is_held(lock: &Keys, holders: &[Holder]) -> bool {
     lock.resources().names().any(|name| holders.iter().any(|holder| holder.resource == name))
 }
+
+#[cfg(test)]
+mod tests;

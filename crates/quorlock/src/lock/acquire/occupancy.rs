@@ -175,6 +175,8 @@ mod tests {
             ([one(), two(), FREE, FREE, FREE], ((false, true), 5)),
             ([one(), one(), FREE, FREE, None], ((false, false), TIMEOUT.as_millis())),
             ([one(), FREE, None, None, None], ((false, true), TIMEOUT.as_millis())),
+            ([FREE, FREE, FREE, None, None], ((false, true), 3)),
+            ([one(), two(), three(), FREE, None], ((false, false), 4)),
             ([one(), refused(), refused(), FREE, None], ((true, true), 3)),
         ] {
             let what = format!("{replies:?}");

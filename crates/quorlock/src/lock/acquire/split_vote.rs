@@ -249,6 +249,7 @@ mod tests {
             "polls should be one round trip apart"
         );
         // The replies to another poll would arrive after the attempt is due.
+        assert_eq!(backoff.next(now, after(now, 200), true), NextStep::Attempt(after(now, 240)));
         assert_eq!(
             backoff.next(after(now, 81), after(now, 161), true),
             NextStep::Attempt(after(now, 240))

@@ -448,4 +448,16 @@ mod tests {
             .recv_timeout(Duration::from_secs(10))
             .expect("dropping must not wait for a mutex");
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_forked_process_does_not_drop_a_lock_that_only_its_guard_refers_to() {
+        let mut guard = Redlock::in_memory().lock("a").await.unwrap();
+        guard.registration.unregister();
+        let process = guard.held().nodes.connection_task.process();
+        process.fork();
+        guard.owner = process.owner();
+        let held = guard.weak_held();
+        drop(guard);
+        assert!(held.upgrade().is_some());
+    }
 }

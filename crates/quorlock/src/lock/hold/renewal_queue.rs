@@ -342,7 +342,7 @@ mod tests {
     use crate::quorum::spec::LockSpec;
     use crate::quorum::validity::Validity;
     use crate::runtime::Entropy;
-    use crate::runtime::clock::{Clock, SystemClock};
+    use crate::runtime::clock::{Clock, SystemClock, TokioSpawner};
 
     const MS: Duration = Duration::from_millis(1);
 
@@ -375,5 +375,104 @@ mod tests {
             let _ = queue.add(&held(1_000 * MS).await, Some(now));
         }
         assert_eq!([queue.due(now).len(), queue.due(now).len()], [MAX_BATCH_SIZE, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_task_is_not_woken_for_changes_that_leave_its_next_wakeup_as_it_is() {
+        let queue = RenewalQueue::new(None);
+        let is_woken = || futures::FutureExt::now_or_never(queue.changed.notified()).is_some();
+        let now = SystemClock.now();
+        let mut all = Vec::new();
+        for due in [1, 300, 200] {
+            let held = held(1_000 * MS).await;
+            queue.add(&held, Some(now + due * MS));
+            all.push(held);
+        }
+        assert_eq!(lock(&queue.entries).due(now + MS).len(), 1);
+        all[1].lock_value.note_gap(0);
+        queue.repair_soon(&all[1], now);
+        all.iter().for_each(|held| queue.remove(held));
+        assert!(!is_woken());
+        queue.add(&all[0], None);
+        queue.close();
+        assert!(is_woken());
+        queue.remove(&all[1]);
+        assert!(!is_woken());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn g5_a_queue_whose_task_has_stopped_starts_afresh() {
+        let queue = RenewalQueue::new(None);
+        let held = held(1_000 * MS).await;
+        queue.add(&held, None);
+        queue.abandon();
+        assert!(matches!(queue.next(held.now()), Wake::OnChange));
+        assert!(matches!(queue.add(&held, None), Added::NeedsTask));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lock_that_was_extended_by_hand_is_not_renewed_at_its_old_notice_time() {
+        let queue = RenewalQueue::new(None);
+        let held = held(1_000 * MS).await;
+        queue.add(&held, None);
+        let notice = held.life.notice_at().unwrap();
+        assert!(held.life.move_deadline(notice + 500 * MS));
+        assert!(queue.due(notice).is_empty());
+    }
+
+    #[test]
+    fn an_alarm_that_has_been_replaced_is_ignored() {
+        let queue = Arc::new(RenewalQueue::new(None));
+        let now = SystemClock.now();
+        lock(&queue.entries).alarm = Some(now + MS);
+        Arc::clone(&queue).on_alarm(now, now);
+        assert_eq!(lock(&queue.entries).alarm, Some(now + MS));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn g5_an_alarm_is_set_only_if_there_are_connections_and_a_task_can_move() {
+        for (movable, is_connected, has_alarm) in [
+            (Some(0), true, true),
+            (Some(1), true, true),
+            (None, true, false),
+            (Some(0), false, false),
+        ] {
+            let queue = Arc::new(RenewalQueue::new(None));
+            let held = held(60_000 * MS).await;
+            let connections = &held.nodes.connection_task;
+            if let Some(index) = movable {
+                let task: &MovableTask = [&queue.task, connections.movable()][index];
+                task.spawn(&TokioSpawner::default(), Box::pin(async {}));
+            }
+            if is_connected {
+                connections.begin_iteration();
+            }
+            // This alarm is too distant to go off during the test.
+            queue.watch(&held, held.now() + 3_600_000 * MS);
+            assert_eq!(lock(&queue.entries).alarm.is_some(), has_alarm, "{movable:?}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn g5_an_alarm_has_a_free_worker_poll_the_renewal_task() {
+        let queue = Arc::new(RenewalQueue::new(None));
+        queue.add(&held(60_000 * MS).await, None);
+        let (polled, mut polls) = tokio::sync::mpsc::unbounded_channel();
+        let never_woken = std::future::poll_fn(move |_| {
+            let _ = polled.send(());
+            std::task::Poll::Pending
+        });
+        queue.task.spawn(&TokioSpawner::default(), Box::pin(never_woken));
+        polls.recv().await;
+        let due = SystemClock.now() + 3_600_000 * MS;
+        // An alarm has no effect while the first poll is still returning.
+        let alarms = async {
+            while polls.try_recv().is_err() {
+                lock(&queue.entries).alarm = Some(due);
+                Arc::clone(&queue).on_alarm(due, due);
+                tokio::time::sleep(10 * MS).await;
+            }
+        };
+        tokio::time::timeout(20_000 * MS, alarms).await.expect("the task is polled again");
     }
 }

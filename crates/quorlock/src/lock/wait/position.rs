@@ -83,6 +83,7 @@ mod tests {
     fn a_silent_node_does_not_leave_the_position_open() {
         assert_eq!(on_quorum(&[Close, Close, Unknown], 2), Position::Behind);
         assert_eq!(on_quorum(&[Front, Behind, Unknown], 2), Position::Behind);
+        assert_eq!(on_quorum(&[Behind, Unavailable, Unknown], 2), Position::Behind);
         assert_eq!(on_quorum(&[Close, Unknown, Unknown], 2), Position::Unknown);
     }
 }

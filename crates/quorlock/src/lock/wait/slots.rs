@@ -146,4 +146,12 @@ mod tests {
         assert!(lock(&slots.0).sets.len() <= PRUNE_THRESHOLD);
         assert_ne!(slots.choose(&keys("kept"), 2, 0, None).index, in_use.index);
     }
+
+    #[test]
+    fn a_miss_is_remembered_while_many_other_sets_are_in_use() {
+        let slots = Slots::default();
+        let choose = |name: &str| slots.choose(&keys(name), 2, 0, None);
+        let _in_use: Vec<_> = (0..PRUNE_THRESHOLD).map(|it| choose(&it.to_string())).collect();
+        assert_eq!([(); 2].map(|()| choose("a").index), [0, 1]);
+    }
 }

@@ -433,3 +433,11 @@ async fn g1_an_expired_baseline_does_not_vouch_for_a_key_that_was_set_late() {
     *lock(&fixture.scripted[0].has_data) = Some(false);
     assert!(fixture.extend_before(100 * MS).await.is_err());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_group_with_a_baseline_needs_no_check_in_the_last_third() {
+    let fixture = Fixture::of(1);
+    fixture.scripted[0].state().can_fail_over = true;
+    *lock(&fixture.scripted[0].has_data) = None;
+    assert!(fixture.extend_before(100 * MS).await.is_ok());
+}

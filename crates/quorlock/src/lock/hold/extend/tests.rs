@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::error::NodeErrorKind;
-use crate::lock::scripted::{KEPT, after, lock_value, nodes, spec};
+use crate::lock::scripted::{KEPT, after, fails, lock_value, nodes, spec, timed};
 use crate::quorum::message::Verb;
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::clock::{Clock, SystemClock};
@@ -82,6 +82,53 @@ async fn g6_a_renewal_stops_waiting_at_the_old_deadline() {
     .await;
     assert!(matches!(kept, Err(ExtendFailure::NoQuorum(_))));
     assert_eq!(SystemClock.now() - begun, 10 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_does_not_wait_for_a_data_check_that_it_does_not_need() {
+    let checked = |has_data| (after(0, KEPT), has_data);
+    let timely = || (after(0, Reply::Kept { found: 100 * MS }), None);
+    for (replies, expected) in [
+        ([timely(), timely(), checked(None)], (0, true)),
+        ([(fails(NodeErrorKind::Down), None), checked(Some(false)), checked(None)], (0, false)),
+        (
+            [checked(None), (after(0, Reply::Missing), None), (after(0, Reply::Missing), None)],
+            (0, false),
+        ),
+    ] {
+        let (nodes, scripted) = nodes(3);
+        for (node, (reply, has_data)) in scripted.iter().zip(replies) {
+            node.plan(Verb::Extend, [reply]);
+            *lock(&node.has_data) = has_data;
+        }
+        let now = SystemClock.now();
+        let (took, outcome) = timed(extend_round(
+            &nodes,
+            &spec(),
+            &lock_value(),
+            &unknown(),
+            now,
+            now + 100 * MS,
+            nodes.all(),
+        ))
+        .await;
+        assert_eq!((took, outcome.is_ok()), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overdue_renewal_repeats_its_data_checks_without_waiting_for_more_replies() {
+    let (nodes, scripted) = nodes(3);
+    *lock(&scripted[0].has_data) = None;
+    scripted[2].plan(Verb::Extend, [None]);
+    let (value, now) = (lock_value(), SystemClock.now());
+    let mut round =
+        Round::begin(&nodes, spec(), &value, &unknown(), now, now + 100 * MS, NodeSet::EMPTY);
+    round.count().await;
+    *lock(&scripted[0].has_data) = Some(true);
+    round.timeout = round.old_deadline;
+    assert_eq!(timed(round.count()).await.0, 0);
+    assert!(round.close().1.is_ok());
 }
 
 mod repair {

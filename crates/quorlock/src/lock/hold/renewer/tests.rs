@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::error::{LostReason, NodeErrorKind};
 use crate::lock::hold::{Acquired, Joining};
-use crate::lock::scripted::{KEPT, Scripted, acquire, after, lock_value, nodes, spec};
+use crate::lock::scripted::{KEPT, Scripted, acquire, after, lock_value, nodes, spec, timed};
 use crate::observe::{Event, EventSink, Observer};
 use crate::quorum::Nodes;
 use crate::quorum::message::{Reply, Verb};
@@ -610,4 +610,100 @@ async fn g8_a_renewal_that_is_still_waiting_for_replies_is_not_reported_as_unsen
     let held = kept(&nodes, held(&nodes, spec, None).await, AutoExtend::On);
     held.life.ended().await;
     assert!(matches!(held.life.lost_error(), Error::Lost { is_renewal_unsent: false, .. }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_a_renewal_waits_for_a_new_connection_until_the_deadline_or_for_two_seconds() {
+    for (ttl, expected) in [(1_000, 988), (9_000, 2_050)] {
+        let (nodes, scripted) = nodes(1);
+        let validity = Validity::new(ttl * MS, 0.01).unwrap();
+        let held = held(&nodes, LockSpec { validity, ..spec() }, None).await;
+        silence(&scripted);
+        scripted[0].state().is_stale = true;
+        scripted[0].state().never_connects = true;
+        assert_eq!(timed(held.extend(validity)).await.0, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_an_unanswered_renewal_is_retried_once_and_awaited_only_while_it_can_count() {
+    for (left, is_repair_only, longest, retries) in
+        [(988, false, 334, 1), (100, false, 100, 1), (40, false, 40, 0), (988, true, 50, 1)]
+    {
+        let (nodes, scripted) = nodes(1);
+        let held = held(&nodes, spec(), None).await;
+        held.is_repair_only.store(is_repair_only, Ordering::Relaxed);
+        silence(&scripted);
+        sleep(spec().validity.length() - left * MS).await;
+        let failures = AtomicUsize::new(0);
+        let conclude = |outcome| {
+            if matches!(outcome, Err(Error::NoQuorum { .. })) {
+                failures.fetch_add(1, Ordering::Relaxed);
+            }
+        };
+        let (took, ()) = timed(held.extend_and_repair(conclude)).await;
+        assert!(took <= longest, "{took} of {left} ms");
+        assert_eq!(failures.into_inner(), retries, "{left} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overdue_renewal_does_not_wait_for_a_node_that_needs_a_repair() {
+    let (nodes, scripted) = nodes(3);
+    scripted[0].plan(Verb::Acquire, [after(0, Reply::Denied)]);
+    scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(60, KEPT)]));
+    silence(&scripted[..1]);
+    let held = held(&nodes, spec(), None).await;
+    assert_eq!(timed(held.extend_and_repair(drop)).await.0, 60);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_renewal_has_the_nodes_reconnect_in_time_and_at_a_bounded_rate() {
+    for (ttl, interval) in [(600 * MS, 10 * MS), (600_000 * MS, 1_000 * MS)] {
+        let (nodes, scripted) = nodes(1);
+        let validity = Validity::new(ttl, 0.01).unwrap();
+        let held = held(&nodes, LockSpec { validity, ..spec() }, None).await;
+        silence(&scripted);
+        sleep(ttl * 3 / 4).await;
+        held.extend(validity).await.unwrap_err();
+        let urgency = scripted[0].state().urgency.take().unwrap();
+        assert_eq!((urgency.interval, urgency.until - urgency.critical_at), (interval, ttl / 6));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_renewal_is_planned_at_the_end_of_max_hold_or_within_a_millisecond_of_a_failure() {
+    let validity = Validity::new(20 * MS, 0.01).unwrap();
+    let held = held(&nodes(1).0, LockSpec { validity, ..spec() }, Some(10 * MS)).await;
+    let now = SystemClock.now();
+    assert_eq!(after_success(&held, now, now), None);
+    assert_eq!(after_failure(&held, now), now + MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g8_a_timeout_is_not_blamed_on_a_connection_task_that_does_not_exist() {
+    let (nodes, scripted) = nodes(1);
+    silence(&scripted);
+    let held = hold(&nodes, None, AutoExtend::On).await;
+    held.life.ended().await;
+    assert!(matches!(held.life.lost_error(), Error::Lost { is_renewal_unsent: false, .. }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_without_hold_at_least_has_no_time_at_which_it_becomes_free() {
+    let lease = held(&nodes(1).0, spec(), None).await.transfer().unwrap();
+    assert_eq!((lease.free_in, lease.free_at), (None, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_renewal_task_yields_after_a_full_batch() {
+    let (nodes, scripted) = nodes(1);
+    let queue = Arc::new(RenewalQueue::new(None));
+    for _ in 0..=MAX_BATCH_SIZE {
+        queue.add(&Arc::new(held(&nodes, spec(), None).await), Some(SystemClock.now()));
+    }
+    let task = RenewalTask { queue: Arc::clone(&queue), clock: Arc::new(SystemClock) };
+    let mut task = Box::pin(task.run());
+    assert!((&mut task).now_or_never().is_none());
+    assert_eq!((extends(&scripted[0]), queue.due(SystemClock.now()).len()), (0, 1));
 }

@@ -141,3 +141,29 @@ fn as_many_calls_talk_to_the_nodes_as_there_are_locks_to_choose_from() {
     assert_eq!([&first, &third].map(is_woken), [false, true]);
     assert_eq!(third.refresh(now), Turn::AmongTheOldest);
 }
+
+#[test]
+fn a_node_cannot_spread_a_queue_for_longer_than_an_entry_lasts() {
+    let (queues, now) = (LocalQueues::default(), SystemClock.now());
+    queues.note_spread(QueueId(0), u32::MAX, now);
+    assert_eq!(queues.spread_until(QueueId(0)), Some(now + ENTRY_TTL));
+}
+
+#[test]
+fn at_most_64_calls_compete_for_slots_and_only_one_in_a_shared_queue() {
+    let now = SystemClock.now();
+    for (queues, expected) in [(LocalQueues::default(), 64), (LocalQueues::shared(), 1)] {
+        let calls = [(); 70].map(|()| queues.join(QueueId(0), 70, Access::Exclusive, now, now));
+        let competing =
+            calls.iter().filter(|call| !matches!(call.refresh(now), Turn::Behind { .. }));
+        assert_eq!(competing.count(), expected);
+    }
+}
+
+#[test]
+fn a_call_that_was_paused_gives_the_older_calls_for_slots_time_to_act() {
+    let (queues, now) = (LocalQueues::default(), SystemClock.now());
+    let calls = [(); 3].map(|()| queues.join(QueueId(0), 2, Access::Exclusive, now, now));
+    calls[0].refresh(now + 2_000 * MS);
+    assert_eq!(calls[2].refresh(now + 3_000 * MS), Turn::Behind { until: now + 3_250 * MS });
+}
