@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::support::{MINUTE, MS, pipes};
 
 const SECOND: Duration = Duration::from_secs(1);
+const TTL: Duration = Duration::from_secs(10);
 const RECORD: &str = "quorlock:done:a 1";
 
 /// A job that is claimed as the CLI does it, and whose lookups under the lock are scripted.
@@ -19,6 +20,9 @@ struct Job {
     error: Option<Error>,
     /// The duration of the first lookup, during which the lock is not renewed.
     pause: Duration,
+    /// What happens to the nodes during the first lookup.
+    fault: Option<fn(&InMemory)>,
+    ttl: Option<Duration>,
     acquisitions: usize,
     reports: usize,
 }
@@ -30,13 +34,16 @@ impl Steps for Job {
         if matches!(stage, Stage::BeforeLock) {
             return Ok(None);
         }
+        if let Some(fault) = self.fault.take() {
+            fault(&self.memory);
+        }
         sleep(std::mem::take(&mut self.pause)).await;
         self.error.clone().map_or(Ok(None), Err)
     }
 
     async fn acquire(&mut self) -> Result<Claim<()>, Error> {
         self.acquisitions += 1;
-        let request = self.memory.redlock().lock("a").ttl(10 * SECOND);
+        let request = self.memory.redlock().lock("a").ttl(self.ttl.unwrap_or(TTL));
         let request = if self.pause.is_zero() { request } else { request.without_auto_renew() };
         request.await.map(Claim::Granted)
     }
@@ -157,4 +164,48 @@ async fn g9_a_lookup_on_dropped_connections_waits_for_the_slowest_node_to_reconn
     sleep(MS).await;
     nodes.iter().for_each(|node| net.repair(&node.name()));
     assert_eq!(lookup.await.unwrap().unwrap().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_lookups_are_repeated_only_under_a_usable_lock_and_throughout_an_outage() {
+    let down = InMemory::new();
+    down.go_down();
+    let no_quorum = down.redlock().try_lock("a").await.unwrap_err();
+    let failing = || Job { error: Some(no_quorum.clone()), ..Job::default() };
+    for (mut job, wait, seconds, acquisitions) in [
+        (Job { ttl: Some(100 * MS), ..failing() }, None, 0, 1),
+        (
+            Job {
+                fault: Some(|memory| {
+                    memory.lose("a");
+                }),
+                ..failing()
+            },
+            None,
+            5,
+            2,
+        ),
+        (Job { fault: Some(InMemory::go_down), ..failing() }, Some(Duration::ZERO), 5, 1),
+        (Job { pause: 11 * SECOND, ..failing() }, None, 11, 2),
+    ] {
+        let mut policy = Policy::for_cli(5 * SECOND, wait);
+        let start = Instant::now();
+        assert!(claim(&job.memory.redlock(), &mut job, &mut policy).await.is_err());
+        assert_eq!((start.elapsed(), job.acquisitions), (seconds * SECOND, acquisitions));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_prompt_lookup_needs_no_renewal() {
+    let mut job = Job { fault: Some(InMemory::go_down), ..Job::default() };
+    let claimed = claim(&job.memory.redlock(), &mut job, &mut Policy::for_cli(MINUTE, None)).await;
+    assert!(matches!(claimed, Ok(Claim::Granted(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_record_that_every_node_has_is_found_with_one_command() {
+    let (nodes, _net, builder) = pipes(1);
+    nodes[0].run(&["SET", RECORD, "1"]);
+    assert_eq!(builder.build().unwrap().successes("a", ["1"]).await.unwrap().len(), 1);
+    assert!(!nodes[0].log().iter().any(|command| command.starts_with("PTTL")));
 }

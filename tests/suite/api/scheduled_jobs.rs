@@ -324,3 +324,40 @@ async fn a_handle_starts_the_claims_of_at_most_64_jobs_at_a_time() {
     sleep(10 * MS).await;
     assert_eq!(node.log().iter().filter(|command| command.contains("T22:14:00Z")).count(), 64);
 }
+
+#[tokio::test(start_paused = true)]
+async fn forgetting_a_job_on_a_dropped_connection_finds_its_history_in_either_try() {
+    for without_history in 0..2 {
+        let (nodes, net, builder) = pipes(2);
+        let redlock = builder.build().unwrap();
+        let job = redlock.lock("a").with_history().run_job("1", async { Ok::<_, ()>(()) });
+        job.await.unwrap().into_result().unwrap();
+        sleep(MINUTE).await;
+        assert_eq!(
+            nodes[without_history].run(&["DEL", "quorlock:history:a", "quorlock:jobs:"]).int(),
+            Some(2)
+        );
+        net.partition(&nodes[0].name());
+        let forgetting = tokio::spawn(redlock.forget_job("a"));
+        sleep(MS).await;
+        net.repair(&nodes[0].name());
+        assert!(forgetting.await.unwrap().unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_of_the_history_gets_the_whole_request_timeout_and_limits_the_scheduled_attempts() {
+    let (_nodes, net, builder) = pipes(1);
+    let delay =
+        Action::Delay(6 * SECOND).when(|words| words.windows(2).any(|it| it == ["50", "20"]));
+    let redlock = builder
+        .ttl(MINUTE)
+        .time_limit(9 * SECOND)
+        .connector(intercept(&net, delay))
+        .build()
+        .unwrap();
+    redlock.connect().await.unwrap();
+    let start = Instant::now();
+    assert!(redlock.history().attempts("a", 50).await.has_quorum);
+    assert!(start.elapsed() >= 6 * SECOND, "the request should name both limits");
+}

@@ -340,4 +340,19 @@ mod tests {
         assert!(!is_retried(NodeErrorKind::Down));
         assert_eq!(pauses(JobKind::Lock, None, &Error::Closed, SECOND), 0);
     }
+
+    #[test]
+    fn a_pause_ends_with_the_wait_and_is_skipped_if_a_quorum_is_ruled_out() {
+        let now = crate::runtime::clock::SystemClock.now();
+        for (kind, pause) in
+            [(NodeErrorKind::Down, Some(SECOND / 2)), (NodeErrorKind::Misconfigured, None)]
+        {
+            let failures = [NodeErrorKind::Quarantined, kind, kind]
+                .map(|kind| NodeError::new(&"node".into(), kind.into()))
+                .into();
+            let error = Error::NoQuorum { resources: "a".into(), needed: 2, total: 3, failures };
+            let mut wait = QuarantineWait::new(JobKind::TryLock, Some(SECOND / 2), MINUTE);
+            assert_eq!(wait.pause_after(&error, now, now), pause);
+        }
+    }
 }

@@ -182,3 +182,11 @@ async fn run_once_rejects_invalid_input_before_contacting_the_nodes() {
     let short = refused(redlock.lock("a").ttl(Duration::ZERO), "1").await;
     assert!(matches!(short, InvalidInput::TtlTooShort { .. }));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_forked_process_does_not_use_the_history_of_its_parent() {
+    let redlock = Redlock::in_memory();
+    assert!(redlock.history().names().await.has_quorum);
+    redlock.client.nodes.connection_task.process().fork();
+    assert!(!redlock.history().names().await.has_quorum);
+}

@@ -173,4 +173,14 @@ mod tests {
         let kept: Vec<_> = merge(&replies, 1).recent.iter().map(|it| it.pid).collect();
         assert_eq!(kept, [2, 4]);
     }
+
+    #[test]
+    fn only_the_reserved_number_of_scheduled_attempts_exceeds_the_limit() {
+        let plan = "\tschedule=daily\tzone=UTC\tdue=1\tnext=2";
+        let entries: Vec<_> = (1..=60)
+            .zip(1..)
+            .map(|(pid, score)| (pid, if pid <= 30 { plan } else { "" }, score))
+            .collect();
+        assert_eq!(merge(&[reply(100, &entries)], 30).recent.len(), 30 + RESERVED_ATTEMPTS);
+    }
 }

@@ -495,3 +495,102 @@ impl Steps for ScheduledSteps<'_, '_> {
         Ok(Claim::Skipped(()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::job::completion::Success;
+    use crate::lock::scripted::{Scripted, after, client};
+    use crate::quorum::message::{Reply, Verb};
+
+    /// Returns an instance of a daily job, its latest run and its only node.
+    fn daily() -> (Instance, Run, Arc<Scripted>) {
+        let (client, mut nodes) = client(1);
+        let mut instance =
+            Instance::new(RequestOptions::new(&client, "a".into()), "02:00").expect("a schedule");
+        let run = instance.latest_run(instance.now().wall).expect("a run");
+        (instance, run, nodes.remove(0))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_forked_instance_sends_nothing() {
+        let (mut instance, _, node) = daily();
+        instance.redlock.client.nodes.connection_task.process().fork();
+        assert!(matches!(instance.next().now_or_never(), Some(Err(Error::Forked))));
+        assert!(node.asked().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_shared_record_is_not_read_while_the_nodes_are_connecting() {
+        let (mut instance, run, node) = daily();
+        node.state().is_unsettled = true;
+        node.state().never_connects = true;
+        assert!(instance.check_shared_record(&run).now_or_never().is_none());
+        assert!(node.asked().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_instance_with_nothing_to_report_or_update_only_reads_the_shared_record() {
+        let (mut instance, run, node) = daily();
+        instance.check_shared_record(&run).await.unwrap();
+        instance.share_report(&(run.at..=run.at)).await.unwrap();
+        assert_eq!(node.asked(), [Verb::ReadRecord; 2]);
+        assert_eq!(node.state().holder_queries, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_report_is_shared_only_while_the_lock_is_valid() {
+        for (max_hold, is_shared) in [(20, false), (200, true)] {
+            let (mut instance, run, node) = daily();
+            instance.options.max_hold = Some(Duration::from_millis(max_hold));
+            let record = format!(
+                "1;run={},{},{};attempts=1;deaths=0",
+                run.id,
+                run.at.as_second(),
+                run.next.as_second()
+            );
+            node.plan(Verb::ReadRecord, [after(30, Reply::Found(Some(Arc::new(record))))]);
+            assert_eq!(instance.share_report(&(run.at..=run.at)).await.is_some(), is_shared);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_success_at_another_time_of_day_is_not_blamed_on_the_time_zone() {
+        let (mut instance, run, _) = daily();
+        instance.reports_other_schedules = true;
+        instance.standby.settle(&run);
+        let request =
+            RunRequest::new(instance.options.clone(), run.id.clone(), JobKind::Lock).unwrap();
+        let record = Success::read(run.id.clone(), "1;due=2020-01-01T01:00:00Z");
+        let completion = Completion::OtherTime(record, "another time".to_owned());
+        let error = instance.is_complete(&run, &request, completion).await.unwrap_err();
+        assert!(matches!(error, Error::OtherTime { reason, .. } if reason == "another time"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_takes_the_last_permit_to_wait_and_keeps_it() {
+        let (mut instance, run, node) = daily();
+        node.plan(Verb::Acquire, [after(0, Reply::Denied)]);
+        instance.standby.settle(&run);
+        let run = Run { next: Timestamp::MAX, ..run };
+        let request =
+            RunRequest::new(instance.options.clone(), run.id.clone(), JobKind::Lock).unwrap();
+        let permits = &request.client.throttle.waiting;
+        let _others = permits.try_acquire_many(255).unwrap();
+        let mut steps = ScheduledSteps {
+            instance: &mut instance,
+            client: &request.client,
+            run: &run,
+            request: &request,
+            starting: None,
+            waiting: None,
+            stored: None,
+        };
+        for _ in 0..2 {
+            assert!(steps.acquire().now_or_never().is_none());
+            assert_eq!(permits.available_permits(), 0);
+        }
+    }
+}

@@ -283,4 +283,11 @@ mod tests {
         latest.end_attempt(true);
         assert_eq!(LatestRun::of(&latest.run.clone(), Some(latest)).attempts, 0);
     }
+
+    #[test]
+    fn a_stored_run_neither_makes_itself_obsolete_nor_has_neighboring_dates() {
+        let latest = LatestRun::parse(RECORD, now()).unwrap();
+        assert_eq!(latest.runs_since(&latest.run).count(), 0);
+        assert!(latest.success.unwrap().neighboring_dates().is_empty());
+    }
 }

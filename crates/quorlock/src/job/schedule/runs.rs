@@ -401,4 +401,10 @@ mod tests {
             assert_eq!(run.wait_limit(now).as_secs(), seconds, "{text} at {time}");
         }
     }
+
+    #[test]
+    fn a_daily_schedule_has_the_run_of_an_earlier_time_on_the_same_date() {
+        let run = schedule("02:00", "UTC").latest(utc("2026-12-23T12:00")).unwrap();
+        assert!(schedule("03:00", "UTC").has(&run));
+    }
 }

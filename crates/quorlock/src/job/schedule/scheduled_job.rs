@@ -464,3 +464,70 @@ impl Drop for Report<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+    use crate::handle::Redlock;
+
+    /// Returns a job that was due about twelve hours ago, whenever the test runs.
+    fn due_job(redlock: &Redlock) -> ScheduledJob {
+        let now = redlock.client.nodes.clock.wall().duration_since(SystemTime::UNIX_EPOCH);
+        let hour = (now.unwrap_or_default().as_secs() / 3600 + 12) % 24;
+        let request = redlock.lock("a").max_hold(Duration::from_secs(1));
+        request.schedule(&format!("0 {hour} * * *")).expect("a schedule").catch_up(Duration::MAX)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_shared_record_is_not_written_after_a_loss_or_a_fork() {
+        for is_forked in [false, true] {
+            let mut job = due_job(&Redlock::in_memory());
+            let attempt = job.next().await.unwrap();
+            assert!(attempt.report.may_write());
+            let held = attempt.guard.held();
+            if is_forked {
+                held.nodes.connection_task.process().fork();
+            } else {
+                held.life.lose(LostReason::MajorityGone);
+            }
+            assert!(!attempt.report.may_write(), "{is_forked}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn run_until_reports_a_closed_handle_even_if_next_already_has() {
+        let redlock = Redlock::in_memory();
+        let mut job = due_job(&redlock);
+        redlock.close(Duration::ZERO).await.unwrap();
+        job.next().await.unwrap_err();
+        let mut errors = Vec::new();
+        job.run_until(pending::<()>(), async |_| Ok::<_, Error>(()), |error| errors.push(error))
+            .await;
+        assert!(matches!(errors[..], [Error::Closed]));
+    }
+
+    struct PanicsOnDrop;
+
+    impl Drop for PanicsOnDrop {
+        fn drop(&mut self) {
+            panic!("deliberate panic");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_lock_is_released_before_a_panic_of_canceled_work_is_reported() {
+        let mut job = due_job(&Redlock::in_memory());
+        job.instance.options = job.instance.options.fenced();
+        let attempt = job.next().await.unwrap();
+        let held = attempt.guard.weak_held();
+        let work = async |_| {
+            let _value = PanicsOnDrop;
+            pending::<Result<(), Error>>().await
+        };
+        let mut references = None;
+        attempt.run_catching(work, |_| references = Some(held.strong_count())).await.unwrap_err();
+        assert_eq!(references, Some(0));
+    }
+}

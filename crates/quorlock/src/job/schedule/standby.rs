@@ -368,3 +368,52 @@ pub(super) fn between(start: Timestamp, end: Timestamp) -> Duration {
 pub(super) fn to_system_time(time: Timestamp) -> SystemTime {
     SystemTime::UNIX_EPOCH + between(Timestamp::UNIX_EPOCH, time)
 }
+
+#[cfg(test)]
+mod tests {
+    use jiff::tz::TimeZone;
+
+    use super::*;
+    use crate::job::schedule::syntax::Expression;
+    use crate::runtime::clock::{Clock, SystemClock};
+
+    /// Returns a daily schedule, its latest run, and a time ten minutes after that run was due.
+    fn daily() -> (Schedule, Run, Now) {
+        let schedule =
+            Schedule::new(&Expression::parse("02:00").expect("a schedule"), TimeZone::UTC);
+        let wall = "2027-02-01T02:10:00Z".parse().expect("a time");
+        let run = schedule.latest(wall).expect("a run");
+        (schedule, run, Now { wall, monotonic: SystemClock.now() })
+    }
+
+    #[test]
+    fn an_instance_stands_by_for_the_latest_run_from_the_moment_it_starts() {
+        let (_, run, now) = daily();
+        assert!(Standby::new(None).has_stood_by(&run, now));
+    }
+
+    #[test]
+    fn an_unfinished_run_is_not_reported_if_it_is_resumed_or_already_settled() {
+        let (schedule, run, now) = daily();
+        for is_settled in [false, true] {
+            let mut standby = Standby::new(None);
+            if is_settled {
+                standby.settle(&run);
+            }
+            standby.inherit(Some(LatestRun::of(&run, None)), &schedule, now);
+            assert!(!standby.has_run_to_report(&run, now), "{is_settled}");
+        }
+    }
+
+    #[test]
+    fn a_report_is_not_shared_if_an_attempt_replaces_the_record() {
+        let (schedule, run, now) = daily();
+        let missed = schedule.latest(run.just_before()).unwrap();
+        let mut standby = Standby::new(None);
+        standby.note_report(&missed, &missed);
+        assert_eq!(standby.report_to_share(&run, now), None);
+        standby.note_attempt();
+        standby.settle(&run);
+        assert_eq!(standby.report_to_share(&run, now), None);
+    }
+}
