@@ -1,7 +1,7 @@
 //! Tests the rules that keep locks exclusive when a group's primary changes (G1).
 
 use quorlock::{Error, Event, InvalidInput, NodeErrorKind, NodeStatus, Redlock};
-use quorlock_testkit::embedded::{EmbeddedNode, Role};
+use quorlock_testkit::embedded::{EmbeddedNode, Reply, Role};
 use tokio::time::{Instant, sleep};
 
 use super::scripted::{IDLE, PAUSE, RECORD, TTL, World, ready};
@@ -305,4 +305,34 @@ async fn settings_that_skip_the_quarantine_are_refused() {
         let Err(Error::InvalidInput(error)) = builder.build() else { panic!("{setting}") };
         assert_eq!(error, InvalidInput::NotForGroups { setting });
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_client_reports_the_quarantine_of_a_group_without_further_delay() {
+    let world = World::new(3);
+    world.change(0..3, |it| it.delay = 10 * MS);
+    for _ in 0..2 {
+        let started = Instant::now();
+        let error = world.builder().build().unwrap().try_lock("a").await.unwrap_err();
+        assert!(error.to_string().contains("connected to its current primary"), "{error}");
+        assert_eq!(started.elapsed(), 20 * MS);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_waives_the_quarantine_still_records_a_new_process_of_the_primary() {
+    let world = World::new(3);
+    world.servers[0].refuse_tracking();
+    let redlock = ready(world.builder_for("redis+sentinel://w0/main?quarantine=off")).await;
+    world.servers[0].restart_unseen();
+    let _guard = redlock.lock("a").await.unwrap();
+    assert!(world.get(0, RECORD).contains(&world.servers[0].run_id()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_primary_that_fails_its_check_for_another_reason_is_not_reported_as_demoted() {
+    let world = World::new(3);
+    world.servers[0].override_reply("evalsha", Reply::Error("BUSY running a script".to_owned()));
+    let error = world.builder().build().unwrap().try_lock("a").await.unwrap_err();
+    assert!(error.to_string().contains("BUSY"), "{error}");
 }

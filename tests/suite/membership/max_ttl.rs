@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
-use quorlock::{Builder, Error, NodeErrorKind, NodeStatus, Redlock};
+use quorlock::{Builder, Error, Event, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::sleep;
 
-use crate::support::{MINUTE, MS, TTL, pipes};
+use crate::support::{Events, MINUTE, MS, TTL, pipes};
 
 const SECOND: Duration = Duration::from_secs(1);
 const OLD: Duration = Duration::from_secs(5);
@@ -186,4 +186,47 @@ async fn a_client_that_only_reads_neither_starts_nor_cancels_a_change_of_max_ttl
     for max_ttl in [OLD, MINUTE] {
         assert!(matches!(read_with(max_ttl).await, NodeStatus::Quarantined { .. }));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocked_client_says_that_it_is_waiting_and_warns_once_when_the_change_begins() {
+    let rollout = Rollout::new();
+    let old = rollout.named("quorlock:1:5000ms").await;
+    let _outsider = rollout.named("quorlock:2:other:new").await;
+    let events = Events::default();
+    let new = rollout.builder(NEW).observer(events.clone()).build().unwrap();
+    let warnings = || events.count(|event| matches!(event, Event::RaisingMaxTtl { .. }));
+    new.connect().await.unwrap();
+    sleep(MS).await;
+    assert_eq!(rollout.name_of(&new), ":6000ms:other:new");
+    assert_eq!(warnings(), 2, "only the first node is blocked");
+    drop(old);
+    sleep(2 * SECOND).await;
+    // This makes the client check the record again.
+    rollout.nodes[0].run(&["PEXPIRE", MEMBERSHIP_KEY_PREFIX, "9000"]);
+    sleep(100 * MS).await;
+    assert!(!is_mismatch(&new));
+    assert_eq!(warnings(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_only_reads_checks_an_abandoned_change_once_a_second() {
+    let rollout = Rollout::new();
+    drop(rollout.client(NEW).await);
+    sleep(OLD + SECOND).await;
+    rollout.nodes.iter().for_each(|node| node.slow(MS));
+    let reader = rollout.builder(OLD).adopt_max_ttl().build().unwrap();
+    let status = reader.connect().await.unwrap().remove(0).1;
+    assert!(
+        matches!(status, NodeStatus::Quarantined { ends_in, .. } if ends_in > SECOND / 4),
+        "{status}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_may_not_change_max_ttl_does_not_claim_that_other_clients_are_hidden() {
+    let rollout = Rollout::new();
+    let redlock = rollout.builder(NEW).refuse_other_max_ttl().build().unwrap();
+    let error = redlock.try_lock("a").await.unwrap_err();
+    assert!(is_mismatch(&redlock) && !error.to_string().contains("CLIENT LIST"), "{error}");
 }

@@ -2,16 +2,16 @@
 //! must not trust them, and must report the reason.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorlock::seam::{MEMBERSHIP_KEY_PREFIX, text};
-use quorlock::{Builder, Error, NodeError, NodeErrorKind, NodeStatus, Redlock};
+use quorlock::{Builder, Error, Event, NodeError, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::command_proxy::{Action, intercept};
 use quorlock_testkit::embedded::{EmbeddedNode, Mode, PipeNet, Reply, Role};
 use tokio::time::{Instant, sleep};
 
-use crate::support::{MAX_TTL, MINUTE, MS, SOMEBODY, TTL, pipes};
+use crate::support::{Events, MAX_TTL, MINUTE, MS, SOMEBODY, TTL, connected, pipes};
 use crate::waiting::notifications::handle;
 
 /// Returns a node that has run for an hour without a client, and a builder for it.
@@ -398,4 +398,155 @@ async fn an_attempt_is_not_repeated_while_a_majority_stays_down_or_in_quarantine
             nodes[0].log().iter().filter(|command| command.starts_with("SET a ")).count();
         assert!(attempts <= 1, "{attempts}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_eviction_policy_that_is_not_reported_is_named_as_such() {
+    let (nodes, _net, builder) = pipes(1);
+    nodes[0].set_max_memory(1 << 30);
+    nodes[0].override_info("maxmemory_policy", None);
+    let error = builder.refuse_evicting_nodes().build().unwrap().try_lock("a").await.unwrap_err();
+    assert!(error.to_string().contains("not reported by `INFO`"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_cluster_is_refused_with_advice_that_fits_the_client() {
+    let moved = Action::reject("MOVED 1 other:6379");
+    for (count, command, action, advice) in [
+        (3, "HELLO", Action::Forward, "use the URL"),
+        (1, "HELLO", Action::Abort, "use the URL"),
+        (1, "EVALSHA", moved, "use the primary's address"),
+    ] {
+        let (nodes, net, _) = pipes(count);
+        nodes.iter().for_each(|node| node.set_mode(Mode::Cluster));
+        let member = "id host:1@2 master - 0 0 1 connected 0-100";
+        let rule = move |words: &[String]| match &*words[0] {
+            "CLUSTER" => Action::Reply(format!("${}\r\n{member}\r\n", member.len()).into_bytes()),
+            "CLIENT" if command == "HELLO" => action.clone(),
+            name if name == command => action.clone(),
+            _ => Action::Forward,
+        };
+        let builder = Redlock::builder(nodes.iter().map(|node| node.url() + "?quarantine=off"));
+        let redlock = builder.max_ttl(MAX_TTL).connector(intercept(&net, rule)).build().unwrap();
+        let error = redlock.lock("a").await.unwrap_err();
+        assert!(error.to_string().contains(advice), "{count}, {command}: {error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_redirects_the_read_of_its_record_does_not_vote() {
+    let (_nodes, net, builder) = pipes(1);
+    let rule =
+        Action::reject("MOVED 1 other:6379").when(|words| words == ["GET", MEMBERSHIP_KEY_PREFIX]);
+    let redlock = builder.connector(intercept(&net, rule)).build().unwrap();
+    redlock.connect().await.unwrap();
+    assert!(!redlock.has_quorum());
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_info_in_scripts_a_replica_is_recognized_and_a_plain_lock_needs_no_info() {
+    for is_replica in [false, true] {
+        let (nodes, net, _) = pipes(1);
+        nodes[0].set_role(if is_replica { Role::Replica } else { Role::Master });
+        let rule = move |words: &[String]| match &*words[0] {
+            "EVALSHA" => Action::reject("ERR command is not allowed from script"),
+            "EVAL" if words.iter().any(|it| it == "track") => Action::reject("ERR needless sweep"),
+            "INFO" if !is_replica => Action::reject("NOPERM denied"),
+            _ => Action::Forward,
+        };
+        let builder = Redlock::builder([nodes[0].url() + "?quarantine=off"]).max_ttl(MAX_TTL);
+        let redlock = builder.connector(intercept(&net, rule)).build().unwrap();
+        let status = redlock.connect().await.unwrap().remove(0).1.to_string();
+        assert!(status.contains(if is_replica { "replica" } else { "voting" }), "{status}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_check_of_a_new_node_sweeps_only_once_and_reads_only_the_other_records_first() {
+    let (nodes, net, builder) = pipes(3);
+    nodes[0].wipe();
+    nodes[1..].iter().for_each(EmbeddedNode::crash);
+    let reads = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&reads);
+    let rule = Action::reject("ERR second sweep").when(move |words| {
+        counter.fetch_add(usize::from(words == ["GET", MEMBERSHIP_KEY_PREFIX]), Ordering::Relaxed);
+        words.iter().any(|it| it == "track") && !words.iter().any(|it| it.contains("cautious"))
+    });
+    let redlock = builder.connector(intercept(&net, rule)).build().unwrap();
+    let status = redlock.connect().await.unwrap().remove(0).1;
+    assert!(matches!(status, NodeStatus::Quarantined { .. }), "{status}");
+    assert_eq!(reads.load(Ordering::Relaxed), 1, "the record is read only to track it");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_flush_just_after_the_record_was_read_is_noticed_before_the_node_votes() {
+    let (nodes, net, builder) = pipes(1);
+    let is_flushed = AtomicBool::new(false);
+    let rule = move |words: &[String]| {
+        if words != ["GET", MEMBERSHIP_KEY_PREFIX] || is_flushed.swap(true, Ordering::Relaxed) {
+            return Action::Forward;
+        }
+        let record = nodes[0].run(&["GET", MEMBERSHIP_KEY_PREFIX]);
+        let record = record.text().unwrap();
+        nodes[0].wipe();
+        nodes[0].slow(MS);
+        let notice = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
+        Action::Reply(format!("${}\r\n{record}\r\n{notice}", record.len()).into_bytes())
+    };
+    let events = Events::default();
+    let redlock =
+        builder.observer(events.clone()).connector(intercept(&net, rule)).build().unwrap();
+    redlock.connect().await.unwrap();
+    assert!(!redlock.has_quorum());
+    assert_eq!(events.count(|event| matches!(event, Event::NodeVotes { .. })), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_connection_to_a_demoted_server_closes_as_soon_as_its_replies_have_arrived() {
+    let (nodes, net, builder) = pipes(1);
+    let rule = Action::Delay(20 * MS).when(|words| words[0].starts_with("EVAL"));
+    let (redlock, _) = connected(builder.connector(intercept(&net, rule)), 1).await;
+    let guard = redlock.lock("a").await.unwrap();
+    sleep(100 * MS).await;
+    let connection_id = || {
+        let list = nodes[0].run(&["CLIENT", "LIST"]);
+        let line = list.text()?.lines().find(|line| line.contains("name=quorlock"))?;
+        line.split(' ').next().map(str::to_owned)
+    };
+    let first = connection_id().unwrap();
+    nodes[0].run(&["DEL", MEMBERSHIP_KEY_PREFIX]);
+    nodes[0].set_role(Role::Replica);
+    sleep(10 * MS).await;
+    let error = guard.extend().await.unwrap_err();
+    assert!(error.to_string().contains("READONLY"), "{error}");
+    sleep(10 * MS).await;
+    assert_ne!(connection_id(), Some(first));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_check_that_keeps_getting_replies_does_not_cast_doubt_on_the_connection() {
+    let (nodes, _net, builder) = pipes(1);
+    let redlock = builder.build().unwrap();
+    redlock.connect().await.unwrap();
+    let doubts =
+        || (nodes[0].accepted(), nodes[0].log().iter().filter(|it| it.starts_with("PING")).count());
+    let before = doubts();
+    nodes[0].slow(1_500 * MS);
+    nodes[0].wipe();
+    sleep(MINUTE / 6).await;
+    assert_eq!(doubts(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_check_is_not_repeated_at_once_if_a_record_changes_during_its_replacement() {
+    let (_nodes, net, builder) = pipes(1);
+    let reads = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&reads);
+    let rule = Action::Reply(b"$5\r\nother\r\n".to_vec()).when(move |words| {
+        words == ["GET", MEMBERSHIP_KEY_PREFIX] && counter.fetch_add(1, Ordering::Relaxed) == 0
+    });
+    let redlock = builder.max_ttl(MINUTE).connector(intercept(&net, rule)).build().unwrap();
+    redlock.connect().await.unwrap();
+    assert!(!redlock.has_quorum());
+    assert_eq!(reads.load(Ordering::Relaxed), 1);
 }

@@ -153,3 +153,31 @@ async fn g1_without_tracking_only_a_client_that_waives_the_quarantine_skips_info
     assert!(waiving.try_lock("f").fenced().await.unwrap().is_some());
     assert!(waiving.try_read("g").await.unwrap().is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_has_released_its_locks_does_not_prevent_its_own_bootstrap() {
+    let redlock = Servers::new(1).client(OFF);
+    redlock.lock("a").await.unwrap().release().await.unwrap();
+    redlock.bootstrap().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_key_that_was_set_late_is_judged_by_the_tracked_record_without_another_check() {
+    for (uptime, counts) in [(2 * MINUTE, true), (SECOND, false)] {
+        let servers = Servers::new(3);
+        let redlock = servers.client(OFF);
+        redlock.connect().await.unwrap();
+        sleep(uptime).await;
+        let [first, second, late] = &servers.0[..] else { panic!("there are three servers") };
+        late.run(&["SET", "a", "other", "PX", "60000"]);
+        let guard = redlock.lock("a").ttl(3 * SECOND).without_auto_renew().await.unwrap();
+        sleep(2_100 * MS).await;
+        late.run(&["SET", "a", first.run(&["GET", "a"]).text().unwrap(), "PX", "3000"]);
+        second.pause();
+        late.slow(10 * MS);
+        late.override_reply("info", Reply::Error("ERR not expected".to_owned()));
+        assert_eq!(guard.extend().await.is_ok(), counts);
+        let status = redlock.nodes().remove(2).1;
+        assert!(status.to_string().starts_with("voting"), "{status}");
+    }
+}

@@ -125,3 +125,23 @@ impl OtherRecords {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_slow_node_waits_for_three_round_trips() {
+        assert_eq!(timeout(Duration::ZERO, Duration::from_secs(1), Duration::ZERO).as_secs(), 3);
+    }
+
+    #[test]
+    fn an_unavailable_node_is_awaited_only_until_it_has_shown_its_record_once() {
+        let records = OtherRecords::new(vec!["node".to_owned()]);
+        assert_eq!(records.read_record(0, "key").now_or_never(), None);
+        records.note_record(0, "");
+        assert_eq!(records.read_record(0, "key").now_or_never(), Some(None));
+    }
+}

@@ -554,3 +554,32 @@ async fn read_tracked(pipeline: &NodePipeline, key: &str) -> RedisResult<Option<
     let replies: RedisResult<Vec<_>> = pipeline.ask_all(&commands).await.into_iter().collect();
     Ok(replies?.last().and_then(text))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reply(state: &str, from: &str) -> JoinReply {
+        let string = |text: &str| Value::BulkString(text.into());
+        let mut parts = Vec::from([state, "run", "noeviction", "0", "record"].map(string));
+        parts.extend([Value::Int(1), Value::Int(1), string(from)]);
+        JoinReply::read(&Value::Array(parts)).expect("the reply is valid")
+    }
+
+    #[test]
+    fn g1_a_check_claims_only_a_record_that_it_has_written_or_is_replacing() {
+        let mut findings = Findings::default();
+        findings.note(&reply("joined", "known"));
+        assert!(findings.claim.is_none() && findings.written.is_none());
+        findings.note(&reply("expiring", ""));
+        assert!(matches!(findings.claim, Some(Claim::Unused(_))));
+    }
+
+    #[test]
+    fn g1_a_check_remembers_a_data_loss_that_only_its_first_run_reports() {
+        let mut findings = Findings::default();
+        findings.note(&reply("joined", "forgot start"));
+        findings.note(&reply("joined", "known"));
+        assert!(findings.has_forgotten);
+    }
+}

@@ -38,3 +38,14 @@ pub(crate) async fn users_of_record(
 pub(super) fn is_expiring(record: &str) -> bool {
     record.split(' ').nth(2).is_some_and(|since| since.len() > 1 && since.starts_with('0'))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_leading_zero_marks_a_record_for_replacement() {
+        let is_marked = |since| is_expiring(&format!("1 run:data {since} 5000 node"));
+        assert_eq!(["0", "17", "00", "017"].map(is_marked), [false, false, true, true]);
+    }
+}
