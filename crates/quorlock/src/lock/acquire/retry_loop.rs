@@ -77,8 +77,6 @@ pub(super) async fn wait_and_retry(
         if should_stop_retrying(client, params, &failure, &mut pacing.limit) {
             return Err(acquire_error(client, params, failure, Duration::ZERO));
         }
-        // The first attempt of a new handle provides the first sample.
-        pacing.backoff_unit = backoff_unit(client.round_trip.average());
         let is_foreign = matches!(failure, AcquireFailure::ForeignKey(_));
         let timing = pacing.plan(clock.now(), failure.is_denied() || is_foreign);
         if timing.is_over {
