@@ -94,7 +94,7 @@ const COMMON: [&str; 70] = [
     "write accepted",
 ];
 /// The outcomes that may take thousands of seeds to occur.
-const RARE: [&str; 15] = [
+const RARE: [&str; 16] = [
     "progress with a downgrading holder",
     "40 concurrent readers",
     "acquire too late",
@@ -106,6 +106,7 @@ const RARE: [&str; 15] = [
     "job killed: work done",
     "job killed: working",
     "lead refused",
+    "lease expired by the receiver's clock",
     "node overloaded",
     "pending release dropped",
     "resume canceled",
