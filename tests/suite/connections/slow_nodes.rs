@@ -331,7 +331,7 @@ async fn a_lock_survives_a_handshake_that_stops_after_a_late_reply() {
     // The replacement logs in after 6.3 s, and its next request is dropped.
     sleep(2_000 * MS).await;
     fixture.net.relay("node-0").drop_requests();
-    sleep(1_500 * MS).await;
+    sleep(2_500 * MS).await;
     fixture.net.repair("node-0");
     assert!(survives(&guard, TTL).await);
 }
