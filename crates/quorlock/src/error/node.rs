@@ -71,13 +71,9 @@ impl NodeError {
 
 impl fmt::Display for NodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.source().is_none() {
-            return fmt::Debug::fmt(self, f);
-        }
-        write!(f, "{}: {}", self.node, self.failure.kind)?;
-        match self.failure.advice() {
-            Some(advice) => write!(f, " ({advice})"),
-            None => Ok(()),
+        match self.source() {
+            Some(_) => write!(f, "{}: {}", self.node, self.failure.kind),
+            None => fmt::Debug::fmt(self, f),
         }
     }
 }
