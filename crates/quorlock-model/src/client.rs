@@ -177,10 +177,12 @@ impl Clients<'_> {
         let token = self.counter_floor(attempt.token);
         let Some(found) = node.extend(a, attempt.requested_ttl, token) else { return false };
         let has_data = self.rules.voting_nodes_count && node.votes(attempt.membership, self.rules);
+        // Until its first quarantine ends, a new node looks exactly like one that has lost its data.
+        let is_new = self.world.is_new && !node.votes(attempt.membership, self.rules);
         let (exchange, is_kept) = (&mut node.exchanges[a], found.is_some());
         let is_void = !has_data
             && found.is_some_and(|found| self.may_be_late(attempt, exchange.confirmed_ttl, found));
-        state.is_key_rejected |= is_void && state.faults == 0;
+        state.is_key_rejected |= is_void && state.faults == 0 && !is_new;
         exchange.extend = if !is_kept {
             Extend::Missing
         } else if is_void {
