@@ -373,3 +373,17 @@ async fn g9_a_job_succeeds_once_on_a_single_slow_server() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_connection_is_kept_if_it_replies_just_after_its_replacement() {
+    let fixture = Fixture::new(1);
+    let _guard = fixture.redlock.lock("a").await.unwrap();
+    let name = &fixture.redlock.nodes()[0].0;
+    let before = fixture.redlock.raw_command(name, &["CLIENT", "ID"]).await.unwrap();
+    // The renewal's reply arrives after 4.83 s, and the replacement logs in after 4.81 s.
+    fixture.set_round_trip(1_500);
+    sleep(4_200 * MS).await;
+    fixture.set_round_trip(476);
+    sleep(TTL).await;
+    assert_eq!(fixture.redlock.raw_command(name, &["CLIENT", "ID"]).await.unwrap(), before);
+}

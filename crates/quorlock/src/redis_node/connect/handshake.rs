@@ -193,7 +193,7 @@ impl ConnectAttempt<'_> {
             Err(failure) => return Err(explain_login(&pipeline, &dialer.address, failure).await),
         };
         // The server replies here but not on the silent connection, so that one is dead.
-        dialer.node.close_silent_connection().await;
+        dialer.node.close_silent_connection(self.progress.started).await;
         let mut connection = Connection {
             pipeline,
             invalidations,
