@@ -291,6 +291,13 @@ async fn unused_servers_with_a_long_uptime_grant_the_first_lock_immediately() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn unused_servers_grant_the_first_lock_although_one_of_them_is_frozen() {
+    let (nodes, connect) = old_pipes();
+    nodes[2].pause();
+    assert!(connect().try_lock("a").await.unwrap().is_some());
+}
+
 /// The servers restart with their data intact, and the job is the first client to connect
 /// afterward.
 #[tokio::test(start_paused = true)]

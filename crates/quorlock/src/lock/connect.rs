@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::lock::client::Client;
 use crate::quorum::node::INITIAL_CONNECT_TIMEOUT;
 use crate::quorum::node_status::{NodeStatus, quarantine_blocks_quorum};
-use crate::runtime::clock::saturating_add;
+use crate::runtime::clock::{saturating_add, sleep};
 
 /// How long to wait for a new quarantine to be shortened.
 ///
@@ -82,9 +82,14 @@ pub(crate) async fn shorten_quarantines(client: &Client, needed: usize, end: Ins
     }
     let clock = &client.nodes.clock;
     let shorten_each = async {
-        // Wait for all nodes first, because a node that connects later would stay in
-        // quarantine.
-        client.nodes.connect(client.nodes.len()).await;
+        // Wait for all nodes first, because a node that connects later stays in quarantine. A frozen
+        // node must leave time for the others.
+        let half = end.saturating_duration_since(clock.now()) / 2;
+        tokio::select! {
+            biased;
+            () = client.nodes.connect(client.nodes.len()) => {}
+            () = sleep(&**clock, half) => {}
+        }
         join_all(client.nodes.list.iter().map(|node| node.count_quarantine_from_server_start()))
             .await
     };
