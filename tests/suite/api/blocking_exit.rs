@@ -90,3 +90,15 @@ fn the_last_handle_can_be_dropped_with_a_thread_local() {
     let work = move || HANDLE.with(|handle| guards(handle.get_or_init(|| redlock)).len());
     assert_eq!(thread::spawn(work).join().unwrap(), 10);
 }
+
+/// Once any runtime has been paused, tokio's clock needs a thread-local too.
+#[test]
+fn a_guard_can_be_dropped_with_a_thread_local_after_a_clock_has_been_paused() {
+    thread_local!(static GUARDS: OnceCell<Vec<blocking::Guard>> = const { OnceCell::new() });
+    drop(Builder::new_current_thread().enable_time().start_paused(true).build().unwrap());
+    let (_runtime, _nodes, redlock) = setup();
+    let holder = redlock.clone();
+    let work = move || GUARDS.with(|held| held.get_or_init(|| guards(&holder)).len());
+    assert_eq!(thread::spawn(work).join().unwrap(), 10);
+    assert!(redlock.lock("9").wait_for(BOUND).acquire().is_ok());
+}

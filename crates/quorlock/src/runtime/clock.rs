@@ -32,9 +32,8 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     }
     /// Returns the current time on a clock that is not affected by changes to the wall clock. Use
     /// it to enforce a minimum duration. It may stop while the machine is suspended.
-    #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]
     fn monotonic(&self) -> Instant {
-        tokio::time::Instant::now().into_std()
+        tokio_now()
     }
     /// Returns the wall-clock time. Use it only for values that are sent to other hosts.
     fn wall(&self) -> SystemTime;
@@ -61,10 +60,9 @@ const MIN_SLEEP_STEP: Duration = Duration::from_secs(1);
 
 impl SystemClock {
     /// Like [`Clock::now`], but does not lock a mutex to check for a new suspension.
-    #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]
     pub(crate) fn approximate_now(self) -> Instant {
         let suspended = Duration::from_nanos(SUSPENDED.load(Ordering::Relaxed));
-        saturating_add(tokio::time::Instant::now().into_std(), suspended)
+        saturating_add(tokio_now(), suspended)
     }
 
     /// Returns the time on a clock that all runtimes share, even if a test has paused theirs.
@@ -83,9 +81,8 @@ impl SystemClock {
 }
 
 impl Clock for SystemClock {
-    #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]
     fn now(&self) -> Instant {
-        saturating_add(tokio::time::Instant::now().into_std(), suspended())
+        saturating_add(tokio_now(), suspended())
     }
 
     fn on_std_clock(&self, instant: Instant) -> Instant {
@@ -111,6 +108,25 @@ impl Clock for SystemClock {
                 now = Self.now();
             }
         })
+    }
+}
+
+/// Reads tokio's clock, or the real one if this thread is exiting.
+///
+/// Once a test has paused any runtime, tokio's clock needs tokio's thread-local context, and panics if
+/// that has been destroyed. A guard in another thread-local would then abort the process.
+#[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]
+fn tokio_now() -> Instant {
+    thread_local! {
+        // Asking tokio every time would clone a handle that all threads share. The box gives this
+        // value a destructor, which runs before that of the context because it is registered later.
+        static HAS_CONTEXT: Box<bool> =
+            Box::new(!Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()));
+    }
+    if HAS_CONTEXT.try_with(|has_context| **has_context) == Ok(true) {
+        tokio::time::Instant::now().into_std()
+    } else {
+        Instant::now()
     }
 }
 
