@@ -375,15 +375,30 @@ async fn g9_a_job_succeeds_once_on_a_single_slow_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_connection_is_kept_if_it_replies_just_after_its_replacement() {
-    let fixture = Fixture::new(1);
-    let _guard = fixture.redlock.lock("a").await.unwrap();
-    let name = &fixture.redlock.nodes()[0].0;
-    let before = fixture.redlock.raw_command(name, &["CLIENT", "ID"]).await.unwrap();
-    // The renewal's reply arrives after 4.83 s, and the replacement logs in after 4.81 s.
-    fixture.set_round_trip(1_500);
-    sleep(4_200 * MS).await;
-    fixture.set_round_trip(476);
-    sleep(TTL).await;
-    assert_eq!(fixture.redlock.raw_command(name, &["CLIENT", "ID"]).await.unwrap(), before);
+async fn g7_a_lookup_on_a_single_slow_server_takes_at_most_seven_request_timeouts() {
+    for (round_trip, succeeds) in [(3_480, true), (3_520, false)] {
+        let fixture = Fixture::new(1);
+        fixture.set_round_trip(3_000);
+        let _guard = fixture.redlock.lock("a").wait_for(MINUTE).await.unwrap();
+        fixture.set_round_trip(round_trip);
+        let lookup = fixture.redlock.successes("a", ["1"]).await;
+        assert_eq!(lookup.is_ok(), succeeds, "{round_trip} ms: {lookup:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_connection_is_kept_only_if_it_replies_just_after_its_replacement() {
+    for (lag, is_kept) in [(44, true), (56, false)] {
+        let fixture = Fixture::new(1);
+        let _guard = fixture.redlock.lock("a").await.unwrap();
+        let name = &fixture.redlock.nodes()[0].0;
+        let before = fixture.redlock.raw_command(name, &["CLIENT", "ID"]).await.unwrap();
+        // The renewal's reply arrives after 4.83 s, and the replacement is opened 500 ms earlier.
+        fixture.set_round_trip(1_500);
+        sleep(4_200 * MS).await;
+        fixture.set_round_trip(500 - lag);
+        sleep(TTL).await;
+        let after = fixture.redlock.raw_command(name, &["CLIENT", "ID"]).await.unwrap();
+        assert_eq!(after == before, is_kept, "{lag} ms");
+    }
 }
