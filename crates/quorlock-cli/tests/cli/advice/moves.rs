@@ -133,6 +133,30 @@ fn no_job_overlaps_or_repeats_in_a_move_from_one_server_to_three() {
 }
 
 #[test]
+fn copying_records_keeps_what_is_newer_on_the_target() {
+    let [Some(a), Some(b), Some(c)] = [""; 3].map(Server::start) else { return };
+    if super::server::installed(["redis-cli"]).is_none() {
+        return quorlock_testkit::skip("the procedure needs the server's redis-cli");
+    }
+    let servers = [a, b, c];
+    // The source is ahead of the first target, and behind the second.
+    for (server, number) in servers.iter().zip(["2000", "1000", "3000"]) {
+        server.run(&["SET", "quorlock:fence:job", number, "EX", "1000"]);
+        server.run(&["SET", "quorlock:done:job", &format!("1;{number}"), "EX", number]);
+        server.run(&["ZADD", "quorlock:history:job", number, number]);
+        server.run(&["EXPIRE", "quorlock:history:job", number]);
+    }
+    copy_records_and_delete_the_old_list(&servers);
+    for (server, history) in servers[1..].iter().zip([["1000", "2000"], ["2000", "3000"]]) {
+        let get = |key| server.query::<String>(&["GET", key]).unwrap();
+        assert_eq!(get("quorlock:fence:job"), history[1]);
+        assert_eq!(get("quorlock:done:job"), format!("1;{}", history[1]));
+        let entries = server.query::<Vec<String>>(&["ZRANGE", "quorlock:history:job", "0", "-1"]);
+        assert_eq!(entries.unwrap(), history);
+    }
+}
+
+#[test]
 fn no_job_overlaps_or_repeats_in_a_move_to_a_new_address() {
     let Some(old) = Server::start("") else { return };
     let new = old.replica();
