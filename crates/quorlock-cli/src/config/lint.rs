@@ -10,10 +10,13 @@ use std::sync::Once;
 use quorlock::seam::cli::Cause;
 use quorlock::{Event, Observer};
 
+use crate::config::duration;
 use crate::config::settings::{NODES, PASSWORDS, SettingError, Settings};
 use crate::failure::cause_of;
 use crate::print::say;
 
+const DURATION_OPTIONS: [&str; 6] =
+    ["--ttl", "--max-hold", "--hold-at-least", "--wait", "-w", "--wait-for-nodes"];
 const NOT_EXPANDED: &str = "quorlock does not expand variables";
 const SHARED_LOCKS: &str = "so every client with this literal text shares the same locks";
 
@@ -40,12 +43,36 @@ pub(super) fn warnings(settings: &Settings) -> Vec<String> {
     warnings
 }
 
-/// Prints a warning for each lock name that contains a placeholder.
+/// Prints a warning for each lock name that contains a placeholder, or belongs to a duration.
 pub(crate) fn warn_about_names(names: &[String]) {
     for name in names.iter().filter(|name| has_placeholder(name)) {
         say(format_args!(
             "the lock name `{name}` contains an unexpanded placeholder; {NOT_EXPANDED}, {SHARED_LOCKS}"
         ));
+    }
+    if names.len() > 1 {
+        warn_about_separate_units();
+    }
+}
+
+/// Warns about `--max-hold 4 h NAME`, which means four seconds and the two locks `h` and `NAME`.
+fn warn_about_separate_units() {
+    let mut words = Vec::new();
+    for argument in std::env::args_os().take_while(|argument| argument != "--") {
+        words.extend(argument.to_string_lossy().splitn(2, '=').map(str::to_owned));
+    }
+    for window in words.windows(3) {
+        if let [option, number, unit] = window
+            && DURATION_OPTIONS.contains(&option.as_str())
+            && number.parse::<f64>().is_ok()
+            && unit.chars().all(char::is_alphabetic)
+            && duration(&format!("{number}{unit}")).is_ok()
+        {
+            say(format_args!(
+                "`{unit}` is used as a lock name, so `{option} {number}` is in seconds. If it is the \
+                 unit, write `{number}{unit}`; otherwise, write `{number}s`"
+            ));
+        }
     }
 }
 

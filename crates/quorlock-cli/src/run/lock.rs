@@ -1,6 +1,6 @@
 //! Acquires the supervisor's lock and publishes its deadline.
 
-use std::sync::Once;
+use std::sync::{Arc, Once, OnceLock};
 use std::time::{Duration, Instant};
 
 use quorlock::seam::cli::job::{Claim, LOOKUP_INTERVAL, Policy, Stage, Steps, claim};
@@ -251,7 +251,11 @@ async fn request_lock(
 
 /// An observer that tracks the library's most recent lock event.
 #[derive(Clone, Default)]
-pub(crate) struct EventWatcher(watch::Sender<LockEvent>);
+pub(crate) struct EventWatcher {
+    latest: watch::Sender<LockEvent>,
+    /// Why too few nodes have stored the completion record.
+    record_failures: Arc<OnceLock<Vec<NodeError>>>,
+}
 
 #[derive(Default)]
 pub(crate) enum LockEvent {
@@ -267,7 +271,7 @@ pub(crate) enum LockEvent {
 
 impl EventWatcher {
     pub(crate) fn subscribe(&self) -> watch::Receiver<LockEvent> {
-        self.0.subscribe()
+        self.latest.subscribe()
     }
 
     /// Waits until the most recent event matches `kind`.
@@ -278,17 +282,23 @@ impl EventWatcher {
     /// Describes why the most recent acquisition or renewal failed, as a suffix that starts with
     /// punctuation. Returns `None` if it did not fail.
     pub(crate) fn failure_reason(&self) -> Option<String> {
-        match &*self.0.borrow() {
+        match &*self.latest.borrow() {
             LockEvent::Failed(failures) if failures.is_empty() => {
                 Some("; the nodes replied too late".to_owned())
             }
-            LockEvent::Failed(failures) => {
-                let list = format!(". Failures: {}", join_failures(failures));
-                Some(with_login_advice(list, failures))
-            }
+            LockEvent::Failed(failures) => Some(list_failures(failures)),
             _ => None,
         }
     }
+
+    /// Like [`failure_reason`](Self::failure_reason), but for writing the completion record.
+    pub(crate) fn record_failure_reason(&self) -> Option<String> {
+        self.record_failures.get().map(|failures| list_failures(failures))
+    }
+}
+
+fn list_failures(failures: &[NodeError]) -> String {
+    with_login_advice(format!(". Failures: {}", join_failures(failures)), failures)
 }
 
 impl Observer for EventWatcher {
@@ -299,9 +309,13 @@ impl Observer for EventWatcher {
             Event::AcquireFailed { failures, .. } | Event::ExtendFailed { failures, .. } => {
                 LockEvent::Failed(failures.clone())
             }
+            Event::SuccessPending { failures, .. } => {
+                self.record_failures.get_or_init(|| failures.clone());
+                return;
+            }
             _ => return,
         };
-        self.0.send_replace(event);
+        self.latest.send_replace(event);
     }
 }
 

@@ -240,7 +240,7 @@ impl Supervisor {
             Ok(Ok(CommandExit::Exited(0)))
                 if self.args.run.run_id().is_some() && lock.guard.is_valid() =>
             {
-                self.record(&lock.guard).await;
+                self.record(&lock).await;
                 // The job has succeeded even if the lock has expired in the meantime.
                 let _ = lock.guard.release().await;
                 Outcome::Exit(Code::Success as u8)
@@ -272,16 +272,19 @@ impl Supervisor {
 
     /// Writes the completion record of a run-once job. If the write fails, the exit status still
     /// reports success, because a failure status would make a scheduler repeat the job.
-    async fn record(&mut self, guard: &Guard) {
+    async fn record(&mut self, lock: &Lock) {
         let Some(run_id) = self.args.run.run_id() else { return };
         let why = tokio::select! {
             biased;
             // Polled first, so that the record is sent even if a signal is already pending.
-            recorded = self.args.run.record(guard, &self.args.command) => match recorded {
+            recorded = self.args.run.record(&lock.guard, &self.args.command) => match recorded {
                 Ok(()) => return,
                 Err(error) => describe(&error),
             },
-            _ = self.listener.cancelled() => "quorlock was interrupted".to_owned(),
+            _ = self.listener.cancelled() => {
+                let failures = lock.events.record_failure_reason().unwrap_or_default();
+                format!("quorlock was interrupted{failures}")
+            }
         };
         let names = self.args.quoted_names();
         say(format_args!(

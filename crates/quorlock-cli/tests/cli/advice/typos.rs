@@ -21,6 +21,18 @@ fn a_program_among_the_lock_names_gets_a_warning() {
 }
 
 #[test]
+fn a_unit_that_is_separated_from_its_number_gets_a_warning() {
+    for args in ["--max-hold 40 h typo-unit", "--max-hold=40 h typo-unit", "typo-unit --wait 40 h"]
+    {
+        let output = run(&format!("{args} -- echo ran"));
+        assert!(output.starts_with("ran\n") && output.contains("write `40h`"), "{output}");
+    }
+    for args in ["--wait 40h typo-unit", "--wait 40 h", "--wait 40s h m", "--at-most 1 h m"] {
+        assert_eq!(run(&format!("{args} -- echo ran")), "ran\n");
+    }
+}
+
+#[test]
 fn a_usage_error_says_where_the_separator_belongs() {
     for args in ["backup ./backup.sh", "backup ls -l"] {
         let message = run(args);

@@ -114,3 +114,25 @@ fn a_start_that_a_slow_run_overlaps_gives_up_silently() {
     let output = run().env("TZ", &zone).output().unwrap();
     assert_eq!((output.status.code(), text(&output)), (Some(75), String::new()));
 }
+
+#[test]
+fn a_job_that_is_interrupted_while_it_records_its_success_says_what_the_node_replied() {
+    let nodes = Nodes::with(1, "");
+    if nodes.are_embedded() {
+        return quorlock_testkit::skip("embedded nodes do not support `min-replicas-to-write`");
+    }
+    let (stdin, keep_running) = pipe().unwrap();
+    let mut job = nodes.shell("exec \"$QUORLOCK\" run --once 1 a -- sh -c 'echo; cat' 2>&1");
+    let job = Started::new(job.stdin(stdin));
+    job.line();
+    nodes.query(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    // The job polls for its record only after the write has failed.
+    let misses = || nodes.info("keyspace_misses")[0];
+    let before = misses();
+    drop(keep_running);
+    until("the job polls", || (misses() >= before + 4).then_some(()));
+    job.process().signal(Signal::TERM);
+    let mut lines = std::iter::repeat_with(|| job.line()).take_while(|line| !line.is_empty());
+    let warning = lines.find(|line| line.contains("may run again")).unwrap();
+    assert!(warning.contains("interrupted") && warning.contains("NOREPLICAS"), "{warning}");
+}
