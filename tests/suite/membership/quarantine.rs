@@ -298,6 +298,36 @@ async fn unused_servers_grant_the_first_lock_although_one_of_them_is_frozen() {
     assert!(connect().try_lock("a").await.unwrap().is_some());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_call_that_times_out_while_it_shortens_a_quarantine_does_not_prolong_it() {
+    for delay in 0..120 {
+        let node = EmbeddedNode::pipe("node");
+        node.refuse_tracking();
+        let net = PipeNet::new([node.clone()]);
+        net.relay("node").slow(Duration::from_millis(10));
+        let builder = Redlock::builder([node.url()]).connector(std::sync::Arc::new(net));
+        let redlock = builder.build().unwrap();
+        drop(tokio::time::timeout(Duration::from_millis(delay), redlock.connect()).await);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let outcome = redlock.try_lock("a").await;
+        assert!(matches!(outcome, Ok(Some(_))), "after {delay} ms: {outcome:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_uptime_of_a_node_that_connects_after_the_quorum_counts_too() {
+    let (nodes, connect) = old_pipes();
+    nodes[2].pause();
+    let redlock = connect();
+    let resume = async {
+        // The other nodes connect after 500 ms, when they stop waiting for this node's record.
+        tokio::time::sleep(Duration::from_millis(950)).await;
+        nodes[2].resume();
+    };
+    drop(tokio::join!(redlock.try_lock("a").into_future(), resume));
+    assert!(matches!(redlock.connect().await.unwrap()[2].1, NodeStatus::Voting));
+}
+
 /// The servers restart with their data intact, and the job is the first client to connect
 /// afterward.
 #[tokio::test(start_paused = true)]

@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::lock::client::Client;
 use crate::quorum::node::INITIAL_CONNECT_TIMEOUT;
 use crate::quorum::node_status::{NodeStatus, quarantine_blocks_quorum};
-use crate::runtime::clock::{saturating_add, sleep};
+use crate::runtime::clock::saturating_add;
 
 /// How long to wait for a new quarantine to be shortened.
 ///
@@ -81,18 +81,14 @@ pub(crate) async fn shorten_quarantines(client: &Client, needed: usize, end: Ins
         return false;
     }
     let clock = &client.nodes.clock;
-    let shorten_each = async {
-        // Wait for all nodes first, because a node that connects later stays in quarantine. A frozen
-        // node must leave time for the others.
-        let half = end.saturating_duration_since(clock.now()) / 2;
-        tokio::select! {
-            biased;
-            () = client.nodes.connect(client.nodes.len()) => {}
-            () = sleep(&**clock, half) => {}
+    // A node that has yet to connect would otherwise stay in quarantine. It may also be frozen, so the
+    // others do not wait for it.
+    let shorten_each = join_all(client.nodes.list.iter().map(|node| async move {
+        if !node.is_settled() {
+            node.connected().await;
         }
-        join_all(client.nodes.list.iter().map(|node| node.count_quarantine_from_server_start()))
-            .await
-    };
+        node.count_quarantine_from_server_start().await
+    }));
     let is_decided = tokio::select! {
         biased;
         is_decided = shorten_each => is_decided,

@@ -197,11 +197,8 @@ impl Monitor {
     /// This also makes [`keep_checked`](Self::keep_checked) run another check, because its timer is
     /// still based on the previous result.
     pub(super) async fn check_now(&self, reason: CheckReason<'_>) -> bool {
-        let is_eligible = self.check(reason).await;
-        if let Some(connection) = self.node.open_connection() {
-            connection.invalidations.request_check();
-        }
-        is_eligible
+        let _recheck = RecheckOnDrop(&self.node);
+        self.check(reason).await
     }
 
     /// Checks the node on the current connection, stores the result, and returns whether the node
@@ -211,6 +208,18 @@ impl Monitor {
         let Some(connection) = self.node.open_connection() else { return false };
         let check = checker.check(&connection, &self.node, reason).await;
         self.node.store_check(&connection, check)
+    }
+}
+
+/// Requests another check when it is dropped. A canceled check may still change the membership record,
+/// and a server without tracking would not report that.
+struct RecheckOnDrop<'a>(&'a NodeCore);
+
+impl Drop for RecheckOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(connection) = self.0.open_connection() {
+            connection.invalidations.request_check();
+        }
     }
 }
 
