@@ -48,23 +48,25 @@ async fn every_call_of_the_callback_may_take_thirty_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_survives_a_reconnection_whose_first_call_of_the_callback_hangs() {
-    let (_nodes, net, builder) = pipes(1);
-    let calls = AtomicUsize::new(0);
-    let builder = builder.credentials(move |_| {
-        let hangs = calls.fetch_add(1, Ordering::SeqCst) == 1;
-        async move {
-            if hangs {
-                sleep(MINUTE).await;
+    for ttl in [1_000 * MS, 5_000 * MS, 10_000 * MS] {
+        let (_nodes, net, builder) = pipes(1);
+        let calls = AtomicUsize::new(0);
+        let builder = builder.credentials(move |_| {
+            let hangs = calls.fetch_add(1, Ordering::SeqCst) == 1;
+            async move {
+                if hangs {
+                    sleep(MINUTE).await;
+                }
+                Ok((String::new(), "token".to_owned()))
             }
-            Ok((String::new(), "token".to_owned()))
-        }
-    });
-    let redlock = builder.ttl(10_000 * MS).build().unwrap();
-    let guard = redlock.lock("a").await.unwrap();
-    sleep(3_000 * MS).await;
-    net.relay("node-0").reset();
-    sleep(MINUTE).await;
-    assert!(guard.is_valid());
+        });
+        let redlock = builder.build().unwrap();
+        let guard = redlock.lock("a").ttl(ttl).await.unwrap();
+        sleep(ttl * 3 / 10).await;
+        net.relay("node-0").reset();
+        sleep(MINUTE).await;
+        assert!(guard.is_valid(), "{ttl:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -455,7 +455,7 @@ impl Builder {
     ///
     /// If the callback fails, the node is reported as down with that error and the connection is
     /// retried. A slow call is reported after two seconds, and canceled after thirty. After five
-    /// seconds, a second call may run concurrently with it.
+    /// seconds, or if a lock is about to expire, a second call may run concurrently with it.
     ///
     /// Concurrent connection attempts to a node share one call. Attempts can be frequent during an
     /// outage, so cache credentials that are expensive to fetch.

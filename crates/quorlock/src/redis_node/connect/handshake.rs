@@ -33,6 +33,7 @@ use crate::redis_node::wire::notices::{NoticeReceiver, Subscribed, subscribe};
 use crate::redis_node::wire::pipeline::Driver;
 use crate::redis_node::wire::tracking::{Invalidations, Receiver};
 use crate::redis_node::wire::transport::{Connector, ReadLimited, Step};
+use crate::runtime::clock::saturating_add;
 use crate::runtime::event_loop::ConnectionTask;
 
 /// Everything that is needed to connect to one node.
@@ -63,8 +64,27 @@ impl Dialer {
     ) -> Result<(Opened, NodeDriver), Failure> {
         self.first_attempt.get_or_init(|| Arc::clone(&progress));
         let previous = self.node.previous_identity();
-        let login = progress.abort.during(Step::Credentials, self.credentials.get()).await?;
+        let login = progress.abort.during(Step::Credentials, self.login()).await?;
         ConnectAttempt { dialer: self, previous, login, progress }.try_handshakes().await
+    }
+
+    /// Returns the login settings. If a lock is about to expire, it does not rely on a single call of
+    /// the `credentials` callback, which may be stuck.
+    async fn login(&self) -> Result<RedisConnectionInfo, Failure> {
+        let started = self.node.clock.now();
+        let is_critical = self
+            .node
+            .urgently(|urgency| urgency.critical_at.max(saturating_add(started, urgency.interval)));
+        let second_call = async {
+            is_critical.await;
+            self.credentials.hurry();
+            self.credentials.get().await
+        };
+        tokio::select! {
+            biased;
+            login = self.credentials.get() => login,
+            login = second_call => login,
+        }
     }
 }
 

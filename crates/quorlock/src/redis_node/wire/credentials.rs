@@ -15,7 +15,6 @@ use crate::runtime::clock::{Clock, Spawner, sleep};
 use crate::runtime::lock;
 
 /// How long a call of the callback may take before another is made, in case the first one is stuck.
-/// A lock with the default TTL survives this delay.
 const SHARED_FOR: Duration = Duration::from_secs(5);
 
 /// A callback that returns the username and password for a node; see
@@ -47,6 +46,15 @@ impl Credentials {
             user => login.set_username(user),
         };
         Ok(login.set_password(password))
+    }
+
+    /// Makes a second call of the callback without waiting for [`SHARED_FOR`], if there is only one.
+    pub(crate) fn hurry(&self) {
+        let Some(callback) = &self.callback else { return };
+        let mut calls = lock(&callback.calls);
+        if calls.len() == 1 {
+            calls.push((callback.clock.now(), callback.start(Arc::clone(&self.node))));
+        }
     }
 }
 
