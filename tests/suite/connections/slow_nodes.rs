@@ -390,12 +390,14 @@ async fn g7_a_lookup_on_a_single_slow_server_takes_at_most_seven_request_timeout
 async fn a_silent_connection_is_kept_only_if_it_replies_just_after_its_replacement() {
     for (lag, is_kept) in [(44, true), (56, false)] {
         let fixture = Fixture::new(1);
-        let _guard = fixture.redlock.lock("a").await.unwrap();
+        let guard = fixture.redlock.lock("a").without_auto_renew().await.unwrap();
         let name = &fixture.redlock.nodes()[0].0;
         let before = fixture.redlock.raw_command(name, &["CLIENT", "ID"]).await.unwrap();
-        // The renewal's reply arrives after 4.83 s, and the replacement is opened 500 ms earlier.
+        sleep(1_000 * MS).await;
+        // The renewal's reply arrives 500 ms after the replacement is opened.
         fixture.set_round_trip(1_500);
-        sleep(4_200 * MS).await;
+        guard.extend().await.unwrap_err();
+        sleep(400 * MS).await;
         fixture.set_round_trip(500 - lag);
         sleep(TTL).await;
         let after = fixture.redlock.raw_command(name, &["CLIENT", "ID"]).await.unwrap();
