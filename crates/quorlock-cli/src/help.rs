@@ -159,8 +159,9 @@ const RUN_LIMITS: [(&str, &str); 9] = [
     ),
     (
         "Other users",
-        "quorlock cannot terminate processes that belong to another user. Use `sudo quorlock run \
-         ...` instead of `quorlock run ... sudo ...`.",
+        "quorlock cannot terminate processes that belong to another user. Use `sudo quorlock \
+         --config FILE run ...` instead of `quorlock run ... sudo ...`. The settings must be in \
+         that file, because sudo drops environment variables.",
     ),
     (
         "Daemons",
@@ -204,8 +205,8 @@ pub(crate) fn sections() -> [Section; 5] {
         Section {
             title: "Configuration sources",
             intro: "Each setting is taken from the first source below that defines it. If a \
-                    lower-priority source lists different nodes, quorlock does not use its \
-                    credentials or key prefix.",
+                    lower-priority source lists different nodes, quorlock uses at most its ttl, \
+                    time_limit, drift_factor and label.",
             rows: (1..).zip(SOURCES).map(|(rank, source)| (format!("{rank}."), source)).collect(),
         },
         Section { title: "Environment", intro: "", rows: term_rows(&ENVIRONMENT) },

@@ -59,7 +59,13 @@ pub(crate) fn warn_about_names(names: &[String]) {
 fn warn_about_separate_units() {
     let mut words = Vec::new();
     for argument in std::env::args_os().take_while(|argument| argument != "--") {
-        words.extend(argument.to_string_lossy().splitn(2, '=').map(str::to_owned));
+        let argument = argument.to_string_lossy();
+        let joined =
+            argument.split_once('=').or_else(|| Some(("-w", argument.strip_prefix("-w")?)));
+        match joined.filter(|(_, value)| !value.is_empty()) {
+            Some((option, value)) => words.extend([option, value].map(str::to_owned)),
+            None => words.push(argument.into_owned()),
+        }
     }
     for window in words.windows(3) {
         if let [option, number, unit] = window

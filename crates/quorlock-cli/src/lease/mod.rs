@@ -182,7 +182,8 @@ fn lease_failure(error: Error) -> Failure {
             format!(
                 "the lock on {resources} was lost: its lease expired. Stop the work, and check \
                  what it has already done before you retry. Next time, run `quorlock extend` \
-                 sooner, or pass a longer `--ttl` to `quorlock hold`"
+                 sooner, or pass a longer `--ttl` to `quorlock hold`. If the lease came from another \
+                 host, check that the two clocks agree"
             ),
         ),
         _ => error.into(),

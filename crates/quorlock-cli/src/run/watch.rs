@@ -191,7 +191,7 @@ impl Watch<'_> {
         if !denied.is_empty() {
             let ids: Vec<_> = denied.into_iter().map(Pid::as_raw_pid).collect();
             say(format_args!(
-                "failed to kill processes {ids:?} because they belong to another user, so they are still running without the lock; use `sudo quorlock run ...` instead of `quorlock run ... sudo`"
+                "failed to kill processes {ids:?} because they belong to another user, so they are still running without the lock; kill them with sudo, and see \"Other users\" in `quorlock help run`"
             ));
         }
     }

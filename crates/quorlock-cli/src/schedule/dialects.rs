@@ -7,6 +7,8 @@ use quorlock::seam::cli::schedule::Expression;
 
 /// How many of this process's ancestors are examined to find the scheduler.
 const MAX_ANCESTORS: usize = 8;
+/// The last value of each cron field.
+const LAST_VALUES: [u8; 5] = [59, 23, 31, 12, 6];
 
 /// Returns a warning if the scheduler may start the job at other times than quorlock expects.
 pub(crate) fn warning(expression: &Expression) -> Option<String> {
@@ -37,14 +39,15 @@ fn day_step_warning([minute, hour, day, month, weekday]: &[String; 5]) -> Option
 /// BusyBox counts `*/N` days from 0 instead of 1, and reads `N/M` as `N` alone.
 fn busybox_warning(fields: &[String; 5]) -> Option<String> {
     let [_, _, day, ..] = fields;
-    let mut items = fields.iter().flat_map(|field| field.split(','));
     let is_open_step =
         |item: &&str| item.split_once('/').is_some_and(|(first, _)| !first.contains(['*', '-']));
     let (step, advice) = if day.starts_with("*/") && day != "*/1" {
         (day.as_str(), day.replacen('*', "1-31", 1))
     } else {
-        let step = items.find(is_open_step)?;
-        (step, step.replacen('/', "-LAST/", 1))
+        let mut fields = fields.iter().zip(LAST_VALUES);
+        let (step, last) =
+            fields.find_map(|(field, last)| Some((field.split(',').find(is_open_step)?, last)))?;
+        (step, step.replacen('/', &format!("-{last}/"), 1))
     };
     Some(format!(
         "BusyBox's crond reads `{step}` differently from quorlock, so runs may be skipped. Write it as a range, `{advice}`, in both the crontab and --schedule"
@@ -109,8 +112,21 @@ mod tests {
 
     #[test]
     fn busybox_differs_for_day_steps_and_for_steps_without_a_range() {
-        for (text, advice) in [("0 2 */2 * *", "`1-31/2`"), ("1,5/15 * * * *", "`5-LAST/15`")] {
-            assert!(busybox_warning(&fields(text)).unwrap().contains(advice), "{text}");
+        for text in [
+            "0 2 */2 * *",
+            "1,5/6 * * * *",
+            "0 13/5 * * *",
+            "0 2 1/5 * *",
+            "0 2 1 2/5 *",
+            "0 2 * * 2/2",
+        ] {
+            let warning = busybox_warning(&fields(text)).unwrap();
+            let [_, step, _, range, _] = warning.split('`').collect::<Vec<_>>()[..] else {
+                panic!("{warning}");
+            };
+            let advised = text.replace(step, range);
+            assert_eq!(runs(&advised), runs(text), "{advised}");
+            assert_eq!(busybox_warning(&fields(&advised)), None);
         }
         assert_eq!(busybox_warning(&fields("*/5 0-23/2 1-31/2 * *")), None);
     }

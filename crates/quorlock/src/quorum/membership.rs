@@ -207,6 +207,7 @@ impl ExpectedMembership {
         };
         if let Some(Difference { what, .. }) = in_max_ttl {
             difference.what += &format!(", and {what}");
+            difference.advice += ". Also use the recorded `max_ttl`, unless you mean to change it";
         }
         Some(difference)
     }
@@ -347,6 +348,12 @@ mod tests {
                 "earlier clients did not list localhost:7001/0, and `max_ttl` is 60s here and 30s \
                  in its membership record",
                 CHANGE_NODES,
+            ),
+            (
+                "1 run:id 5 30000 b:1/0,x",
+                "this client lists localhost:7001/0 instead of x, and `max_ttl` is 60s here and 30s \
+                 in its membership record",
+                "use the recorded `max_ttl`",
             ),
             (
                 "1 run:id 5 60000 b:1/0,c:1/0,localhost:7001/0",

@@ -22,8 +22,7 @@ fn a_program_among_the_lock_names_gets_a_warning() {
 
 #[test]
 fn a_unit_that_is_separated_from_its_number_gets_a_warning() {
-    for args in ["--max-hold 40 h typo-unit", "--max-hold=40 h typo-unit", "typo-unit --wait 40 h"]
-    {
+    for args in ["--max-hold 40 h typo-unit", "--max-hold=40 h typo-unit", "typo-unit -w40 h"] {
         let output = run(&format!("{args} -- echo ran"));
         assert!(output.starts_with("ran\n") && output.contains("write `40h`"), "{output}");
     }

@@ -195,7 +195,10 @@ fn merge_celery_urls(text: &str) -> Result<String, Reason> {
 
 /// Parses `//[user:password@]host[:port][,host...][/path][?parameters][#group]`.
 fn read_group(text: &str, is_tls: bool, syntax: &Syntax) -> Result<Address, Reason> {
-    let expected = |what: &str| Reason::from(format!("{what}; expected `{}`", syntax.form));
+    let expected = |what: &str| {
+        let form = syntax.form.replace("redis+", if is_tls { "rediss+" } else { "redis+" });
+        Reason::from(format!("{what}; expected `{form}`"))
+    };
     check_single(&text.to_ascii_lowercase())?;
     if is_tls && !cfg!(feature = "_tls") {
         return Err(NEEDS_TLS_FEATURE.into());
@@ -209,7 +212,9 @@ fn read_group(text: &str, is_tls: bool, syntax: &Syntax) -> Result<Address, Reas
     } else if !fragment.is_empty() {
         // A password in a parameter may have been cut off at the `#`.
         if tail.to_ascii_lowercase().contains("pass") || !is_plain_group_name(fragment) {
-            return Err(expected("the text after `#` is not a group's name; encode `#` as `%23`"));
+            return Err(expected(
+                "the text after `#` is not a group's name; in a password, encode `#` as `%23`",
+            ));
         }
         set(&mut parts.parameters.group.name, fragment.to_owned(), "group's name")?;
     }
@@ -246,7 +251,7 @@ fn missing_name(address: &Address) -> Reason {
     let db = if address.db() == 0 { String::new() } else { format!("/{}", address.db()) };
     let reason = format!(
         "the name of the group is missing; use the URL `{url}/GROUP{db}`, where GROUP is the name \
-         that `SENTINEL MASTERS` shows"
+         that `SENTINEL MASTERS` shows, and keep any parameters"
     );
     reason.into()
 }

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 pub(super) const DEFAULT_PORT: u16 = 6379;
 
 pub(super) const MULTIPLE_NODES: &str = "the host, port or database contains a comma, semicolon, `|`, \
-    space or line break; remove it, or start each node's URL with `redis://` if you meant several \
-    nodes";
+    space or line break; remove it, put any options after `?`, or start each node's URL with \
+    `redis://` (`rediss://` for TLS) if you meant several nodes";
 const PLACEHOLDER: &str = "the host or port contains an unexpanded placeholder or is \
     percent-encoded; use the literal value";
 

@@ -169,6 +169,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("<url>", "placeholder"),
     ("redis:a", "expected `//`"),
     ("redis://", "the host is missing"),
+    ("redis:///run/redis.sock", "`unix:///PATH`"),
     ("redis://:6379", "the host is missing"),
     ("redis://u:S3cret@", "the host is missing"),
     ("redis://a\"", "quotation mark"),
@@ -475,5 +476,14 @@ fn two_spellings_of_one_host_are_the_same() {
     }
     for (a, b) in [("a", "b"), ("127.0.0.1", "127.0.0.2"), ("localhost", "127.0.0.2"), ("1", "a")] {
         assert!(!is_same_host(a, b) && !is_same_host(b, a), "{a} {b}");
+    }
+}
+
+#[test]
+#[cfg(feature = "_tls")]
+fn the_suggested_form_of_a_url_keeps_tls() {
+    for scheme in ["rediss", "rediss+cluster", "rediss+sentinel"] {
+        let error = refused(&format!("{scheme}:host"));
+        assert!(error.contains(&format!("`{scheme}://")), "{error}");
     }
 }

@@ -152,7 +152,9 @@ pub(crate) fn read(text: &str) -> Result<Address, Reason> {
         Scheme::Tls if !cfg!(feature = "_tls") => Err(NEEDS_TLS_FEATURE.into()),
         scheme => {
             let rest = rest.strip_prefix("//");
-            let rest = rest.ok_or("expected `//` after the scheme, as in `redis://HOST[:PORT]`")?;
+            let rest = rest.ok_or_else(|| {
+                format!("expected `//` after the scheme, as in `{word}://HOST[:PORT]`")
+            })?;
             server(rest, scheme == Scheme::Tls)
         }
     }
@@ -237,6 +239,9 @@ fn explain_host_list(text: &str) -> Option<Reason> {
 /// Parses `[user:password@]host[:port][/db][?parameters]`.
 fn server(text: &str, is_tls: bool) -> Result<Address, Reason> {
     let (login, host, tail) = split_parts(text)?;
+    if text.starts_with('/') {
+        return Err("the host is missing; for a socket, use `unix:///PATH`".into());
+    }
     let (host, port) = host_and_port(host)?;
     let mut parts = read_parts(login, tail, is_tls)?;
     parts.parameters.group.refuse()?;
