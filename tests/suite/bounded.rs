@@ -95,15 +95,17 @@ fn g7_a_waiter_uses_only_its_own_task_and_less_than_four_kilobytes() {
     assert_eq!(figures.get("tasks_left"), 0.0);
 }
 
-/// By default, the node stays frozen only until the cycles are done. Set
+/// By default, the node stays frozen until the client has given up its connection. Set
 /// `QUORLOCK_FROZEN_SECONDS=60` to freeze it for a minute.
 #[test]
 #[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 fn g7_memory_for_a_frozen_node_is_bounded_and_freed_when_it_resumes() {
-    let seconds = std::env::var("QUORLOCK_FROZEN_SECONDS").unwrap_or_else(|_| "0".to_owned());
+    let seconds = std::env::var("QUORLOCK_FROZEN_SECONDS").unwrap_or_else(|_| "35".to_owned());
     let figures = Figures::measure("frozen", &["--cycles", "5000", "--frozen", &seconds]);
     // A pending release takes less than a kilobyte. Allow for 4096 of them, plus the buffers.
-    figures.assert_at_most("bytes_first", 4096.0 * 1024.0 + BUFFER_BYTES);
+    figures.assert_at_most("bytes_last", 4096.0 * 1024.0 + BUFFER_BYTES);
+    // A silent connection stays open for up to 30 seconds, and keeps as many acquisitions in flight.
+    figures.assert_at_most("bytes_first", 2.0 * 4096.0 * 1024.0 + BUFFER_BYTES);
     // Until the node is declared down, up to 8192 commands can be waiting for its replies. Allow
     // for a task and a share of a round's state for each command.
     figures.assert_at_most("bytes_most", 8192.0 * 8192.0);
