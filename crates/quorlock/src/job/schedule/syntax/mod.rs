@@ -90,7 +90,7 @@ impl Expression {
         let [minute, hour, ..] = &fields;
         let is_interval = daily_time.is_none() && (is_wildcard(minute) || is_wildcard(hour));
         let rule = if is_interval { FixedTimeRule::NoWildcard } else { FixedTimeRule::All };
-        let without_step_to_sunday = end_steps_at_saturday(&fields);
+        let without_step_to_sunday = end_weekday_steps(&fields, 6);
         Ok(Self {
             text: all_words.join(" "),
             cron: parse_cron(&fields, rule)?,
@@ -241,7 +241,9 @@ fn parse_cron(fields: &[String; 5], rule: FixedTimeRule) -> Result<Cron, String>
     let [_, _, day, _, weekday] = fields;
     let parser = CronParser::builder().sloppy_ranges(true).fixed_time_rule(rule);
     let parser = parser.dom_and_dow(is_wildcard(day) || is_wildcard(weekday)).build();
-    parser.parse(&fields.join(" ")).map_err(|error| {
+    // croner's versions disagree on whether a step such as `1/2` reaches Sunday.
+    let explicit = end_weekday_steps(fields, 7);
+    parser.parse(&explicit.as_ref().unwrap_or(fields).join(" ")).map_err(|error| {
         // croner does not say which field is invalid, so try each of them alone.
         for (index, (name, values)) in FIELDS.into_iter().enumerate() {
             let field = &fields[index];
@@ -257,14 +259,15 @@ fn parse_cron(fields: &[String; 5], rule: FixedTimeRule) -> Result<Cron, String>
     })
 }
 
-/// Rewrites each weekday step `N/M` as `N-6/M`. Returns `None` if there is no such step.
-fn end_steps_at_saturday(fields: &[String; 5]) -> Option<[String; 5]> {
+/// Rewrites each weekday step `N/M` as `N-last/M`. Returns `None` if there is no such step.
+fn end_weekday_steps(fields: &[String; 5], last: u8) -> Option<[String; 5]> {
     let [.., weekdays] = fields;
+    let is_one_day = |text: &str| text.ends_with(char::is_alphanumeric) && !text.contains('-');
     let mut items = Vec::new();
     for item in weekdays.split(',') {
-        let step = item.split_once('/').filter(|(first, _)| !first.contains(['*', '-']));
+        let step = item.split_once('/').filter(|(first, _)| is_one_day(first));
         items.push(match step {
-            Some((first, step)) => format!("{first}-6/{step}"),
+            Some((first, step)) => format!("{first}-{last}/{step}"),
             None => item.to_owned(),
         });
     }
@@ -403,6 +406,24 @@ mod tests {
             assert_eq!(suggested, expected, "{error}");
             assert!(suggested.is_none_or(|it| Expression::parse(it).is_ok()), "{error}");
             assert!(!error.contains(SHORT_INTERVALS), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_weekday_step_without_an_end_reaches_sunday() {
+        let week = |weekdays: &str| {
+            let cron = Expression::parse(&format!("0 2 * * {weekdays}")).unwrap().cron;
+            let days = (1..=7).map(|day| date(2027, 1, day).at(0, 0, 0, 0));
+            days.map(|day| cron.find_next_occurrence(&day, true).unwrap()).collect::<Vec<_>>()
+        };
+        for (step, list) in [
+            ("1/2", "0,1,3,5"),
+            ("+mon/3", "0,1,4"),
+            ("SUN/2", "0,2,4,6"),
+            ("7/2", "0"),
+            ("/3,5/2", "0,3,5,6"),
+        ] {
+            assert_eq!(week(step), week(list), "{step}");
         }
     }
 }
