@@ -119,7 +119,7 @@ impl Clock for SystemClock {
 fn tokio_now() -> Instant {
     thread_local! {
         // Asking tokio every time would clone a handle that all threads share. The box gives this
-        // value a destructor, which runs before that of the context because it is registered later.
+        // value a destructor, which is registered after the context's destructor and so runs first.
         static HAS_CONTEXT: Box<bool> =
             Box::new(!Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()));
     }
