@@ -15,7 +15,7 @@ use crate::handle::request::{
 };
 use crate::lock::guard::Guard;
 use crate::lock::guard::kinds::{Fenced, ReadGuard};
-use crate::lock::hold::renewer::AutoExtend;
+use crate::lock::hold::renewer::AutoRenew;
 use crate::lock::lease::Lease;
 use crate::lock::release::ReleaseReport;
 use crate::quorum::fencing::FencingToken;

@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::error::invalid_input::InvalidInput;
 use crate::lock::acquire::LockParams;
 use crate::lock::client::Client;
-use crate::lock::hold::renewer::AutoExtend;
+use crate::lock::hold::renewer::AutoRenew;
 use crate::quorum::fencing::Fencing;
 use crate::quorum::message::Access;
 use crate::quorum::settings::{Settings, check_max_hold};
@@ -30,7 +30,7 @@ pub(crate) struct RequestOptions {
     pub(crate) wait_for: Option<Duration>,
     pub(crate) max_hold: Option<Duration>,
     pub(crate) hold_at_least: Duration,
-    pub(crate) auto_extend: AutoExtend,
+    pub(crate) auto_renew: AutoRenew,
     pub(crate) has_history: bool,
 }
 
@@ -46,7 +46,7 @@ impl RequestOptions {
             wait_for: client.settings.wait_for,
             max_hold: client.settings.max_hold,
             hold_at_least: Duration::ZERO,
-            auto_extend: AutoExtend::On,
+            auto_renew: AutoRenew::On,
             has_history: false,
         }
     }
@@ -93,7 +93,7 @@ impl RequestOptions {
         spec.access = self.access;
         spec.fencing = self.fencing;
         spec.hold_at_least = check_hold_at_least(self.hold_at_least, &self.client.settings)?;
-        let Self { client, choice, wait_for, max_hold, auto_extend, .. } = self;
+        let Self { client, choice, wait_for, max_hold, auto_renew, .. } = self;
         let keys = |lock| Keys::parse(lock, &client.settings.prefix);
         let mut choice: Option<Box<[Keys]>> =
             choice.map(|locks| locks.into_iter().map(keys).collect()).transpose()?;
@@ -101,7 +101,7 @@ impl RequestOptions {
             locks.sort_unstable_by(|one, other| one.as_slice().cmp(other.as_slice()));
         }
         let split_timeout = None;
-        Ok((client, LockParams { spec, choice, wait_for, max_hold, auto_extend, split_timeout }))
+        Ok((client, LockParams { spec, choice, wait_for, max_hold, auto_renew, split_timeout }))
     }
 }
 

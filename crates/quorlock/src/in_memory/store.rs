@@ -21,7 +21,7 @@ use crate::quorum::history_store::{
     HistoryStore, JobKeys, PendingReply, ReadEntries, StoredEntry, WriteEntry,
 };
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, writer_intent_key};
-use crate::quorum::node::{Found, HolderId, KeyWatch, Node, OnDataLoss, ReplyTo};
+use crate::quorum::node::{Found, HolderId, KeyWatch, Node, RenewAll, ReplyTo};
 use crate::quorum::node_status::NodeStatus;
 use crate::quorum::notice::QueueId;
 use crate::quorum::queue::{Claimant, QueueState};
@@ -112,12 +112,12 @@ impl Store {
         Self { created, clock: Arc::new(MemoryClock::new()), state: Mutex::default() }
     }
 
-    /// Registers `extend_all` to be called whenever a holder loses a lock. Only a weak reference is
+    /// Registers `renew_all` to be called whenever a holder loses a lock. Only a weak reference is
     /// stored, so the caller must keep the callback alive.
-    pub(crate) fn subscribe(&self, extend_all: &OnDataLoss) {
+    pub(crate) fn subscribe(&self, renew_all: &RenewAll) {
         let mut state = lock(&self.state);
         state.handles.retain(|handle| handle.strong_count() > 0);
-        state.handles.push(Arc::downgrade(extend_all));
+        state.handles.push(Arc::downgrade(renew_all));
     }
 
     /// Returns the current time in milliseconds since the Unix epoch. It never decreases.
@@ -193,7 +193,7 @@ impl Store {
         }
         let handles: Vec<_> = state.handles.iter().filter_map(Weak::upgrade).collect();
         drop(state);
-        handles.iter().for_each(|extend_all| extend_all());
+        handles.iter().for_each(|renew_all| renew_all());
         true
     }
 
@@ -474,12 +474,12 @@ pub(crate) struct MemoryNode {
     name: Arc<str>,
     store: Arc<Store>,
     /// The node owns the callback so that the store does not keep a dropped handle alive.
-    extend_all: OnceLock<OnDataLoss>,
+    renew_all: OnceLock<RenewAll>,
 }
 
 impl MemoryNode {
     pub(crate) fn new(store: &Arc<Store>) -> Self {
-        Self { name: "memory".into(), store: Arc::clone(store), extend_all: OnceLock::new() }
+        Self { name: "memory".into(), store: Arc::clone(store), renew_all: OnceLock::new() }
     }
 }
 
@@ -546,10 +546,10 @@ impl Node for MemoryNode {
         }))
     }
 
-    fn on_data_loss(&self, callback: OnDataLoss) {
+    fn set_renew_all(&self, callback: RenewAll) {
         self.store.subscribe(&callback);
         // This method is called only once, when the handle is created.
-        let _ = self.extend_all.set(callback);
+        let _ = self.renew_all.set(callback);
     }
 
     /// Always returns 0, because releases are applied synchronously.

@@ -17,15 +17,15 @@ use uuid::Uuid;
 use crate::error::{Error, NodeError};
 use crate::holders::{Holders, Listing};
 use crate::lock::guard::Guard;
-use crate::lock::hold::renewer::{AutoExtend, Renewer};
+use crate::lock::hold::renewer::{AutoRenew, Renewer};
 use crate::lock::hold::{HeldLock, no_quorum};
 use crate::lock::wait::local_queue::LocalQueues;
 use crate::lock::wait::slots::Slots;
-use crate::lock::wait::timing::{AverageRoundTrip, SlowNodes};
+use crate::lock::wait::timing::{AverageRoundTrip, LaggingHomes};
 use crate::lock::wait::waiter_keys::WaiterKeys;
 use crate::quorum::Nodes;
 use crate::quorum::lock_value::{Label, LockValue};
-use crate::quorum::node::OnDataLoss;
+use crate::quorum::node::RenewAll;
 use crate::quorum::node_status::NodeStatus;
 use crate::quorum::notice::Subscription;
 use crate::quorum::repeat::StaleRetry;
@@ -66,7 +66,7 @@ pub(crate) struct Client {
     pub(crate) renewer: Renewer,
     pub(crate) queues: Arc<LocalQueues>,
     pub(crate) waiter_keys: WaiterKeys,
-    pub(crate) slow_nodes: SlowNodes,
+    pub(crate) lagging_homes: LaggingHomes,
     pub(crate) slots: Slots,
     pub(crate) reads: Reads,
     pub(crate) round_trip: AverageRoundTrip,
@@ -86,8 +86,8 @@ impl Client {
     ) -> Self {
         let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&nodes.spawner));
         nodes.on_gap = Some(renewer.on_gap());
-        let extend_all: OnDataLoss = Arc::new(renewer.on_data_loss());
-        nodes.list.iter().for_each(|node| node.on_data_loss(Arc::clone(&extend_all)));
+        let renew_all: RenewAll = Arc::new(renewer.renew_all());
+        nodes.list.iter().for_each(|node| node.set_renew_all(Arc::clone(&renew_all)));
         for (index, node) in nodes.list.iter().enumerate() {
             let receiver = Arc::clone(&queues);
             let clock = Arc::clone(&nodes.clock);
@@ -103,7 +103,7 @@ impl Client {
             renewer,
             queues,
             waiter_keys: WaiterKeys::default(),
-            slow_nodes: SlowNodes::default(),
+            lagging_homes: LaggingHomes::default(),
             slots: Slots::default(),
             reads: Reads::default(),
             round_trip: AverageRoundTrip::default(),
@@ -158,12 +158,12 @@ impl Client {
     pub(crate) fn new_guard(
         &self,
         held: Arc<HeldLock>,
-        auto_extend: AutoExtend,
+        auto_renew: AutoRenew,
         now: Instant,
     ) -> Guard {
         // Record which process owns the lock, because a forked child gets a copy of the guard.
         let owner = self.nodes.connection_task.process().owner();
-        Guard::new(self.renewer.register(held, auto_extend, now), Arc::clone(&self.settings), owner)
+        Guard::new(self.renewer.register(held, auto_renew, now), Arc::clone(&self.settings), owner)
     }
 
     /// Creates another guard for a shared lock. [`HeldLock::join`] must already have counted it.
@@ -224,7 +224,7 @@ impl Drop for Client {
 pub(crate) struct SharedReadSettings {
     pub(crate) ttl: Duration,
     pub(crate) max_hold: Option<Duration>,
-    pub(crate) auto_extend: AutoExtend,
+    pub(crate) auto_renew: AutoRenew,
     /// The runtime that drives the attempt and renews the lock. Both stop if it shuts down.
     pub(crate) runtime: Option<Id>,
 }
@@ -346,7 +346,7 @@ mod tests {
                 let settings = SharedReadSettings {
                     ttl,
                     max_hold: None,
-                    auto_extend: AutoExtend::On,
+                    auto_renew: AutoRenew::On,
                     runtime: None,
                 };
                 reads.with(&keys, settings, |_| ());
@@ -366,7 +366,7 @@ mod tests {
             let settings = SharedReadSettings {
                 ttl: Duration::ZERO,
                 max_hold: None,
-                auto_extend: AutoExtend::On,
+                auto_renew: AutoRenew::On,
                 runtime: None,
             };
             let attempt = attempt.downgrade().filter(|_| index < PRUNE_THRESHOLD);

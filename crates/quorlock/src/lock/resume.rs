@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::lock::client::Client;
 use crate::lock::connect::connect_until;
 use crate::lock::guard::Guard;
-use crate::lock::hold::renewer::AutoExtend;
+use crate::lock::hold::renewer::AutoRenew;
 use crate::lock::hold::{Acquired, HeldLock};
 use crate::lock::lease::Lease;
 use crate::lock::release::ReleaseReport;
@@ -32,8 +32,8 @@ pub(crate) async fn resume_lease(client: &Client, lease: &Lease) -> Result<Guard
 
 async fn try_resume(client: &Client, lease: &Lease) -> Result<Guard, Error> {
     let (held, validity) = adopt(client, lease).await?;
-    let (validity, auto_extend) =
-        if lease.is_kept { (validity, AutoExtend::On) } else { (validity.zero(), AutoExtend::Off) };
+    let (validity, auto_renew) =
+        if lease.is_kept { (validity, AutoRenew::On) } else { (validity.zero(), AutoRenew::Off) };
     // Contact a quorum even if `max_hold` leaves nothing to extend. That another process held
     // the lease does not prove that it is still held.
     if let Err(error) = held.extend_on_quorum(validity).await {
@@ -47,7 +47,7 @@ async fn try_resume(client: &Client, lease: &Lease) -> Result<Guard, Error> {
     let resources = held.life.resources().clone();
     let valid_for = held.life.valid_for();
     let now = client.nodes.clock.now();
-    let guard = client.new_guard(Arc::new(held), auto_extend, now);
+    let guard = client.new_guard(Arc::new(held), auto_renew, now);
     client.nodes.events.emit(|| Event::TakenUp { resources, valid_for });
     Ok(guard)
 }

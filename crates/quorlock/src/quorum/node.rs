@@ -33,8 +33,8 @@ pub(crate) const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500)
 /// without telling either end, for example while this process was frozen.
 pub(crate) const STALE_AFTER: Duration = Duration::from_secs(15);
 
-/// A callback that renews all held locks immediately. See [`Node::on_data_loss`].
-pub(crate) type OnDataLoss = Arc<dyn Fn() + Send + Sync>;
+/// A callback that renews all held locks immediately. See [`Node::set_renew_all`].
+pub(crate) type RenewAll = Arc<dyn Fn() + Send + Sync>;
 
 /// A faster reconnection schedule, used while a held lock cannot be renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,7 +178,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// Registers a callback to run whenever the node reconnects after a restart or data loss, so
     /// that held locks can be repaired. The callback also runs when the node reconnects after a
     /// call to [`urge`](Self::urge).
-    fn on_data_loss(&self, _callback: OnDataLoss) {}
+    fn set_renew_all(&self, _callback: RenewAll) {}
 
     /// Returns the number of releases that the node has not confirmed. Their keys may still exist.
     fn pending_releases(&self) -> usize;

@@ -116,7 +116,7 @@ use crate::holders::{Holder, Listing};
 use crate::observe::EventSink;
 use crate::quorum::history_store::HistoryStore;
 use crate::quorum::node::{
-    ChangeOutcome, INITIAL_CONNECT_TIMEOUT, KeyWatch, Mode, Node, OnDataLoss, ReplyTo, Urgency,
+    ChangeOutcome, INITIAL_CONNECT_TIMEOUT, KeyWatch, Mode, Node, RenewAll, ReplyTo, Urgency,
 };
 use crate::quorum::node_status::NodeStatus;
 use crate::quorum::notice::{QueueId, Subscription};
@@ -371,8 +371,8 @@ impl Node for RedisNode {
         Ok(Arc::<Inquirer>::clone(&self.inquirer))
     }
 
-    fn on_data_loss(&self, callback: OnDataLoss) {
-        self.core.set_on_data_loss(callback);
+    fn set_renew_all(&self, callback: RenewAll) {
+        self.core.set_renew_all(callback);
     }
 
     fn pending_releases(&self) -> usize {

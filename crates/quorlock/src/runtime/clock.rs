@@ -321,6 +321,11 @@ pub(crate) fn saturating_add(instant: Instant, span: Duration) -> Instant {
     instant.checked_add(span).or_else(|| instant.checked_add(CENTURY)).unwrap_or(instant)
 }
 
+/// Returns a time so long after `now` that it never comes.
+pub(crate) fn never(now: Instant) -> Instant {
+    saturating_add(now, Duration::MAX)
+}
+
 /// Sleeps for `span` on `clock`, starting when the future is first polled.
 pub(crate) async fn sleep(clock: &dyn Clock, span: Duration) {
     clock.sleep_until(saturating_add(clock.now(), span)).await;

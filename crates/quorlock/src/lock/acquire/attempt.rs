@@ -82,7 +82,7 @@ fn on_success(
     );
     // A slow attempt has used up part of the time until the first renewal.
     let since = if took > params.spec.time_limit { at.checked_sub(took).unwrap_or(at) } else { at };
-    let guard = client.new_guard(Arc::new(held), params.auto_extend, since);
+    let guard = client.new_guard(Arc::new(held), params.auto_renew, since);
     client.nodes.events.emit(|| Event::Acquired {
         resources: params.spec.keys.resources().clone(),
         took,

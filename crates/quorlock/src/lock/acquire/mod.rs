@@ -33,7 +33,7 @@ use crate::lock::algorithm::AcquireFailure;
 use crate::lock::client::Client;
 use crate::lock::connect::connect_until;
 use crate::lock::guard::Guard;
-use crate::lock::hold::renewer::AutoExtend;
+use crate::lock::hold::renewer::AutoRenew;
 use crate::lock::wait::priority::check_for_waiters;
 use crate::lock::wait::slots::SlotAttempt;
 use crate::lock::wait::timing::{WaitLimit, backoff_unit};
@@ -59,7 +59,7 @@ pub(crate) struct LockParams {
     pub(crate) choice: Option<Box<[Keys]>>,
     pub(crate) wait_for: Option<Duration>,
     pub(crate) max_hold: Option<Duration>,
-    pub(crate) auto_extend: AutoExtend,
+    pub(crate) auto_renew: AutoRenew,
     /// See [`crate::lock::algorithm::acquire`]. This is boxed because only waiting calls use it.
     pub(crate) split_timeout: Option<Box<Duration>>,
 }
@@ -84,10 +84,10 @@ impl LockParams {
 
     /// Builds the request for the lock at `index` of an `any_of` call.
     fn choose(&self, index: usize) -> Option<Self> {
-        let Self { wait_for, max_hold, auto_extend, .. } = *self;
+        let Self { wait_for, max_hold, auto_renew, .. } = *self;
         let keys = self.choice.as_deref()?.get(index)?.clone();
         let spec = LockSpec { keys, ..self.spec.clone() };
-        Some(Self { spec, choice: None, wait_for, max_hold, auto_extend, split_timeout: None })
+        Some(Self { spec, choice: None, wait_for, max_hold, auto_renew, split_timeout: None })
     }
 }
 
@@ -239,7 +239,7 @@ fn has_time_to_queue(client: &Client, params: &LockParams, round_trip: Duration)
 
 /// Describes a call that began at `started`, for the wait queues.
 fn describe_call<'a>(client: &'a Client, params: &'a LockParams, started: Instant) -> Caller<'a> {
-    let Client { nodes, entropy, queues, waiter_keys, slow_nodes, round_trip, .. } = client;
+    let Client { nodes, entropy, queues, waiter_keys, lagging_homes, round_trip, .. } = client;
     Caller {
         spec: &params.spec,
         locks: params.locks(),
@@ -250,7 +250,7 @@ fn describe_call<'a>(client: &'a Client, params: &'a LockParams, started: Instan
         entropy,
         queues,
         waiter_keys,
-        slow_nodes,
+        lagging_homes,
         round_trip,
     }
 }

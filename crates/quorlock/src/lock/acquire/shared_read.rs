@@ -129,10 +129,10 @@ fn join_or_start(
 
 /// Returns the settings that must match for tasks to share a lock.
 fn shared_settings(client: &Client, params: &LockParams) -> SharedReadSettings {
-    let LockParams { max_hold, auto_extend, .. } = *params;
+    let LockParams { max_hold, auto_renew, .. } = *params;
     let ttl = params.spec.validity.ttl();
     let runtime = client.nodes.spawner.runtime();
-    SharedReadSettings { ttl, max_hold, auto_extend, runtime }
+    SharedReadSettings { ttl, max_hold, auto_renew, runtime }
 }
 
 /// Runs the shared attempt. If it succeeds, makes the lock available for other tasks to join.

@@ -29,7 +29,7 @@ fn writer() -> LockParams {
         choice: None,
         wait_for: None,
         max_hold: None,
-        auto_extend: AutoExtend::Off,
+        auto_renew: AutoRenew::Off,
         split_timeout: None,
     }
 }

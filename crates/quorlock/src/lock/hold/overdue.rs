@@ -15,8 +15,8 @@ const QUIET_TTLS: u32 = 3;
 pub(super) struct Renewals {
     successes: u32,
     overdue: u32,
-    /// The end of the current slow period, which has already been reported.
-    slow_until: Option<Instant>,
+    /// Until when timeouts are not reported, because a late success has followed one.
+    quiet_until: Option<Instant>,
 }
 
 /// Identifies a renewal in progress.
@@ -42,8 +42,8 @@ impl Renewals {
     /// Records that a renewal has become overdue.
     pub(super) fn time_out(&mut self, ticket: &mut Ticket, now: Instant) -> Reaction {
         let retry = self.is_needed(ticket);
-        let is_slow = self.slow_until.is_some_and(|until| now < until);
-        let report = retry && self.overdue == 0 && !is_slow;
+        let is_quiet = self.quiet_until.is_some_and(|until| now < until);
+        let report = retry && self.overdue == 0 && !is_quiet;
         self.overdue += 1;
         ticket.is_overdue = true;
         ticket.is_reported = report;
@@ -66,7 +66,7 @@ impl Renewals {
         self.successes = self.successes.wrapping_add(1);
         if ticket.is_overdue {
             self.overdue -= 1;
-            self.slow_until = Some(saturating_add(start, ttl.saturating_mul(QUIET_TTLS)));
+            self.quiet_until = Some(saturating_add(start, ttl.saturating_mul(QUIET_TTLS)));
         }
     }
 

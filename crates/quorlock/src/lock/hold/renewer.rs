@@ -36,7 +36,7 @@ use crate::runtime::{CloseSignal, lock, opaque_debug};
 
 /// Whether the renewal task renews a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AutoExtend {
+pub(crate) enum AutoRenew {
     On,
     /// The lock lasts for one TTL, and the renewal task only repairs it.
     Off,
@@ -60,10 +60,10 @@ impl Renewer {
     pub(crate) fn register(
         &self,
         held: Arc<HeldLock>,
-        auto_extend: AutoExtend,
+        auto_renew: AutoRenew,
         now: Instant,
     ) -> Registration {
-        Registration::new(self.queue(), held, auto_extend, now, (&self.clock, &self.spawner))
+        Registration::new(self.queue(), held, auto_renew, now, (&self.clock, &self.spawner))
     }
 
     /// Returns another registration for a lock that is already scheduled on the current runtime.
@@ -75,12 +75,12 @@ impl Renewer {
     ///
     /// It is called when a node may have lost its keys: the renewal repairs the node, or finds that
     /// the lock is lost. It is also called when a node reconnects while renewals are failing.
-    pub(crate) fn on_data_loss(&self) -> impl Fn() + Send + Sync + 'static {
+    pub(crate) fn renew_all(&self) -> impl Fn() + Send + Sync + 'static {
         let clock = Arc::clone(&self.clock);
         let queues = Arc::clone(&self.queues);
         move || {
             let queues = lock(&queues).clone();
-            queues.iter().for_each(|queue| queue.extend_all(clock.now()));
+            queues.iter().for_each(|queue| queue.renew_all(clock.now()));
         }
     }
 
@@ -188,12 +188,12 @@ impl Registration {
     fn new(
         queue: Arc<RenewalQueue>,
         held: Arc<HeldLock>,
-        auto_extend: AutoExtend,
+        auto_renew: AutoRenew,
         now: Instant,
         (clock, spawner): (&Arc<dyn Clock>, &Arc<dyn Spawner>),
     ) -> Self {
-        let extend_at = (auto_extend == AutoExtend::On).then(|| after_interval(&held, now));
-        if auto_extend == AutoExtend::Off {
+        let extend_at = (auto_renew == AutoRenew::On).then(|| after_interval(&held, now));
+        if auto_renew == AutoRenew::Off {
             held.is_repair_only.store(true, Ordering::Relaxed);
         } else {
             held.life.expect_renewals();
@@ -230,11 +230,11 @@ impl Registration {
     /// Returns the reason if the lock was already lost.
     pub(crate) fn downgrade(&self) -> Result<Self, LostReason> {
         let reading = Arc::new(self.held.downgrade()?);
-        let auto_extend = if self.held.is_repair_only() { AutoExtend::Off } else { AutoExtend::On };
+        let auto_renew = if self.held.is_repair_only() { AutoRenew::Off } else { AutoRenew::On };
         let queue = Arc::clone(&self.queue);
         let now = reading.now();
         let nodes = Arc::clone(&reading.nodes);
-        Ok(Self::new(queue, reading, auto_extend, now, (&nodes.clock, &nodes.spawner)))
+        Ok(Self::new(queue, reading, auto_renew, now, (&nodes.clock, &nodes.spawner)))
     }
 
     /// Removes the lock from the queue without ending it.

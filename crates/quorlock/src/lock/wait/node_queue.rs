@@ -206,7 +206,7 @@ impl<'a> NodeEntry<'a> {
         let is_home_late = self.home_deadline().is_some_and(|deadline| deadline <= now);
         // A timeout alone could mean that this process was paused, so other nodes must be faster.
         if is_home_late && self.request.answered.len() >= self.caller.nodes.quorum() {
-            self.caller.slow_nodes.insert(self.home);
+            self.caller.lagging_homes.insert(self.home);
         }
         let has_expired = self.request.valid_until.is_some_and(|until| until <= now);
         let must_tell_others = self.has_trouble_with_home() && !had_trouble;
@@ -245,7 +245,7 @@ impl<'a> NodeEntry<'a> {
 
     fn has_trouble_with_home(&self) -> bool {
         self.opinions[self.home] == Opinion::Unavailable
-            || self.caller.slow_nodes.contains(self.home)
+            || self.caller.lagging_homes.contains(self.home)
     }
 
     fn is_spread(&self) -> bool {
@@ -382,7 +382,7 @@ impl<'a> NodeEntry<'a> {
         let took = caller.now().saturating_duration_since(request.sent_at);
         if node == self.home && took < node_timeout(caller.backoff_unit()) {
             request.is_home_prompt = true;
-            caller.slow_nodes.remove(node);
+            caller.lagging_homes.remove(node);
         }
     }
 

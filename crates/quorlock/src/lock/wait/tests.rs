@@ -60,7 +60,7 @@ impl Call {
     }
 
     fn caller(&self) -> Caller<'_> {
-        let Client { id, nodes, entropy, queues, waiter_keys, slow_nodes, round_trip, .. } =
+        let Client { id, nodes, entropy, queues, waiter_keys, lagging_homes, round_trip, .. } =
             &*self.client;
         Caller {
             spec: &self.spec,
@@ -72,7 +72,7 @@ impl Call {
             entropy,
             queues,
             waiter_keys,
-            slow_nodes,
+            lagging_homes,
             round_trip,
         }
     }
@@ -220,7 +220,7 @@ async fn g10_a_home_that_fails_is_replaced_at_once_but_is_not_remembered_as_slow
     assert_eq!(queued.entry.position(), Position::Front);
     sleep(30 * MS).await;
     queued.update();
-    assert!(!caller.slow_nodes.contains(0));
+    assert!(!caller.lagging_homes.contains(0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -95,9 +95,9 @@ impl Backoff {
 /// The nodes that replied later than a quorum of the others, the last time that they were asked as
 /// the home of a queue. There is one bit per node.
 #[derive(Debug, Default)]
-pub(crate) struct SlowNodes(AtomicU64);
+pub(crate) struct LaggingHomes(AtomicU64);
 
-impl SlowNodes {
+impl LaggingHomes {
     pub(crate) fn insert(&self, node: usize) {
         self.0.fetch_or(1 << node, Ordering::Relaxed);
     }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 use crate::lock::wait::local_queue::LocalQueues;
-use crate::lock::wait::timing::{AverageRoundTrip, ENTRY_TTL, SlowNodes, backoff_unit};
+use crate::lock::wait::timing::{AverageRoundTrip, ENTRY_TTL, LaggingHomes, backoff_unit};
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, NodeRequest, Verb};
 use crate::quorum::node::WakePolicy;
@@ -37,7 +37,7 @@ pub(crate) struct Caller<'a> {
     pub(crate) entropy: &'a Entropy,
     pub(crate) queues: &'a Arc<LocalQueues>,
     pub(crate) waiter_keys: &'a WaiterKeys,
-    pub(crate) slow_nodes: &'a SlowNodes,
+    pub(crate) lagging_homes: &'a LaggingHomes,
     pub(crate) round_trip: &'a AverageRoundTrip,
 }
 

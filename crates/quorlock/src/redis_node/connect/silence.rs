@@ -38,12 +38,12 @@ pub(super) struct SilenceDetector<'a> {
     /// When the latest false alarm ended.
     false_alarm: Option<Instant>,
     /// Whether the connection has been slow for more than a single pause, and has not recovered.
-    is_slow: bool,
+    has_grace: bool,
 }
 
 impl<'a> SilenceDetector<'a> {
     pub(super) fn new(node: &'a NodeCore, pipeline: &'a NodePipeline) -> Self {
-        Self { node, pipeline, false_alarm: None, is_slow: false }
+        Self { node, pipeline, false_alarm: None, has_grace: false }
     }
 
     /// Resolves when the connection is silent.
@@ -53,13 +53,13 @@ impl<'a> SilenceDetector<'a> {
                 biased;
                 () = self.node.doubted(Doubt::Suspected) => self.ping(),
                 () = self.replies_stop() => {}
-                () = self.recovers(), if self.is_slow => {
-                    self.is_slow = false;
+                () = self.recovers(), if self.has_grace => {
+                    self.has_grace = false;
                     continue;
                 }
             }
             if self.node.suspect_if_stale()
-                || !self.is_slow
+                || !self.has_grace
                 || self.stays_quiet_during_grace().await
             {
                 return self;
@@ -71,7 +71,7 @@ impl<'a> SilenceDetector<'a> {
 
     /// Like [`detect`](Self::detect), for a connection whose silence has just ended.
     pub(super) async fn detect_again(mut self) -> Self {
-        self.is_slow = self.has_recent_false_alarm() || !self.replies_in_time().await;
+        self.has_grace = self.has_recent_false_alarm() || !self.replies_in_time().await;
         self.false_alarm = Some(self.node.clock.now());
         self.detect().await
     }

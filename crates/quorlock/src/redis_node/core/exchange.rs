@@ -61,7 +61,7 @@ use crate::redis_node::core::{Link, NodeCore, NodeState};
 use crate::redis_node::protocol::command::Form;
 use crate::redis_node::protocol::reply::{Outcome, is_invalid_fence_counter};
 use crate::redis_node::wire::in_flight::InFlight;
-use crate::runtime::clock::saturating_add;
+use crate::runtime::clock::{never, saturating_add};
 use crate::runtime::lock;
 
 /// The minimum and maximum of the random delay before a release that the server rejected is resent.
@@ -425,7 +425,7 @@ impl NodeState {
         self.furthest_step = Step::Request;
         if let Some(urgency) = &mut self.urgency {
             // The node is at worst slow, until a later renewal suggests otherwise.
-            urgency.critical_at = saturating_add(urgency.until, Duration::MAX);
+            urgency.critical_at = never(urgency.until);
         }
         let is_granted = matches!(reply, Reply::Granted | Reply::Counted(_));
         if request.verb == Verb::Acquire

@@ -39,7 +39,7 @@ use self::session::Session;
 use crate::error::{Failure, NodeError};
 use crate::observe::{Event, EventSink};
 use crate::quorum::message::NodeRequest;
-use crate::quorum::node::{OnDataLoss, ReplyTo, Urgency};
+use crate::quorum::node::{RenewAll, ReplyTo, Urgency};
 use crate::runtime::Entropy;
 use crate::runtime::clock::{Clock, sleep};
 
@@ -70,7 +70,7 @@ pub(crate) struct NodeCore {
     /// Notified when a resend is scheduled ahead of all other resends.
     earlier_resend: Notify,
     /// A callback that renews all held locks immediately.
-    on_data_loss: OnceLock<OnDataLoss>,
+    renew_all: OnceLock<RenewAll>,
 }
 
 impl NodeCore {
@@ -96,13 +96,13 @@ impl NodeCore {
             urged: Notify::new(),
             release_answered: Notify::new(),
             earlier_resend: Notify::new(),
-            on_data_loss: OnceLock::new(),
+            renew_all: OnceLock::new(),
         }
     }
 
-    pub(crate) fn set_on_data_loss(&self, callback: OnDataLoss) {
+    pub(crate) fn set_renew_all(&self, callback: RenewAll) {
         // The handle that owns the node calls this only once, so `set` cannot fail.
-        drop(self.on_data_loss.set(callback));
+        drop(self.renew_all.set(callback));
     }
 
     /// Sleeps until `then`, or forever if that is `None`.
@@ -133,8 +133,8 @@ impl NodeCore {
     }
 
     fn renew_held_locks(&self) {
-        if let Some(on_data_loss) = self.on_data_loss.get() {
-            on_data_loss();
+        if let Some(renew_all) = self.renew_all.get() {
+            renew_all();
         }
     }
 }

@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "the rule applies only to the library itself")]
 
-mod replicas;
+mod instances;
 mod run_until;
 mod year;
 
@@ -132,7 +132,7 @@ async fn a_run_starts_on_time_in_utc_or_in_the_zone_of_the_schedule() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_replica_joins_only_a_recent_run() {
+async fn a_new_instance_joins_only_a_recent_run() {
     for (now, catch_up, id) in [
         ("02-01T03:00", None, "2027-02-01"),
         ("02-01T03:00:01", None, "2027-02-02"),

@@ -72,7 +72,7 @@ async fn a_panic_in_a_destructor_of_canceled_work_is_not_a_death() {
     for _ in 0..4 {
         let job = memory.redlock().lock("a").max_hold(MINUTE).schedule("02:00").unwrap();
         let errors = errors_of(job, SECOND, panic_when_canceled).await;
-        assert!(!errors.is_empty(), "each replica takes over within a second");
+        assert!(!errors.is_empty(), "each instance takes over within a second");
     }
 }
 
@@ -129,8 +129,8 @@ async fn a_run_that_another_schedule_has_completed_is_reported() {
 #[tokio::test(start_paused = true)]
 async fn the_old_and_the_new_schedule_of_a_rolling_deployment_share_a_run() {
     let memory = memory_at("02-01T01:59");
-    let replica = |schedule| errors_of(job(&memory, schedule), HOUR, async |_| Ok(()));
-    let (old, new) = tokio::join!(replica("0 2 * * *"), replica("0 2,14 * * *"));
+    let instance = |schedule| errors_of(job(&memory, schedule), HOUR, async |_| Ok(()));
+    let (old, new) = tokio::join!(instance("0 2 * * *"), instance("0 2,14 * * *"));
     assert!(matches!([old, new].concat()[..], [Error::OtherTime { .. }]));
 }
 

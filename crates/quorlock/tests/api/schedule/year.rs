@@ -1,7 +1,7 @@
-//! Simulates a year of an hourly job on three replicas.
+//! Simulates a year of an hourly job on three instances.
 //!
-//! The replicas are replaced in rolling deployments, some of which move the schedule by half an hour, and
-//! their clocks step. The nodes fail at due times. The work fails, panics, is slow or kills its replica.
+//! The instances are replaced in rolling deployments, some of which move the schedule by half an hour, and
+//! their clocks step. The nodes fail at due times. The work fails, panics, is slow or kills its instance.
 //! Some deployments happen while another holder blocks a run.
 //!
 //! A year takes minutes, so the test covers four days, or a month at full scale. `.ci/release` sets
@@ -40,7 +40,7 @@ struct Log {
     random: StdRng,
     /// The work fails for every run that is due before this time.
     broken_until: SystemTime,
-    /// The work kills its replica this many more times.
+    /// The work kills its instance this many more times.
     kills: u32,
     /// Whether the next attempt is slow.
     is_slow: bool,
@@ -62,7 +62,7 @@ struct Log {
 
 impl World {
     fn log(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().expect("no replica has panicked")
+        self.log.lock().expect("no instance has panicked")
     }
 
     fn count(&self, event: &'static str) {
@@ -90,7 +90,7 @@ impl World {
         if self.log().kills > 0 {
             self.log().kills -= 1;
             self.count("died");
-            // Without its lock, the replica writes nothing more.
+            // Without its lock, the instance writes nothing more.
             self.memory.lose("a");
             death.cancel();
             return pending().await;
@@ -168,13 +168,13 @@ impl World {
     }
 }
 
-struct Replica {
+struct Instance {
     clock: Arc<HostClock>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
-impl Replica {
+impl Instance {
     fn start(world: &Arc<World>) -> Self {
         let (clock, redlock) = HostClock::start(&world.memory);
         let request = redlock.lock("a").ttl(MINUTE).max_hold(170 * MINUTE);
@@ -186,7 +186,7 @@ impl Replica {
         Self { clock, stop, task }
     }
 
-    /// Stops the replica gracefully, or interrupts its work if it `is_killed`.
+    /// Stops the instance gracefully, or interrupts its work if it `is_killed`.
     async fn stop(self, is_killed: bool) {
         self.stop.cancel();
         if is_killed {
@@ -198,8 +198,8 @@ impl Replica {
     }
 }
 
-/// Replaces the replicas one after another.
-async fn deploy(world: &Arc<World>, replicas: &mut Vec<Replica>) {
+/// Replaces the instances one after another.
+async fn deploy(world: &Arc<World>, instances: &mut Vec<Instance>) {
     let start = world.memory.wall_clock();
     let is_edit = world.below(3) == 0;
     world.count(if is_edit { "edit" } else { "deployment" });
@@ -207,10 +207,10 @@ async fn deploy(world: &Arc<World>, replicas: &mut Vec<Replica>) {
     if world.log().has_new_schedule() {
         world.excuse_delayed_reports().await;
     }
-    for _ in 0..replicas.len() {
-        replicas.remove(0).stop(world.below(2) == 0).await;
+    for _ in 0..instances.len() {
+        instances.remove(0).stop(world.below(2) == 0).await;
         sleep(world.below(5) * SECOND).await;
-        replicas.push(Replica::start(world));
+        instances.push(Instance::start(world));
     }
     if is_edit && let Some(edit) = world.log().edits.last_mut() {
         edit.end = world.memory.wall_clock();
@@ -232,19 +232,19 @@ impl Log {
 }
 
 /// Holds the lock as an on-demand run would, and deploys when a run has waited for over an hour.
-async fn deploy_while_blocked(world: &Arc<World>, replicas: &mut Vec<Replica>) {
+async fn deploy_while_blocked(world: &Arc<World>, instances: &mut Vec<Instance>) {
     let holder = world.memory.redlock().lock("a").ttl(MINUTE).await.expect("the nodes are up");
     sleep(130 * MINUTE).await;
-    deploy(world, replicas).await;
+    deploy(world, instances).await;
     sleep(10 * MINUTE).await;
     drop(holder);
 }
 
 /// Injects a fault around the due time that is a minute away.
-async fn disturb(world: &Arc<World>, replicas: &mut Vec<Replica>) {
+async fn disturb(world: &Arc<World>, instances: &mut Vec<Instance>) {
     sleep((50 + world.below(20)) * SECOND).await;
     match world.below(30) {
-        0 => deploy(world, replicas).await,
+        0 => deploy(world, instances).await,
         1 => {
             let start = world.memory.wall_clock();
             world.memory.go_down();
@@ -254,7 +254,7 @@ async fn disturb(world: &Arc<World>, replicas: &mut Vec<Replica>) {
             world.log().outage = start..world.memory.wall_clock();
         }
         2 => {
-            let clock = &replicas[world.below(3) as usize].clock;
+            let clock = &instances[world.below(3) as usize].clock;
             let steps = [-86_400, -3_600, -200, -2, 2, 200, 3_600, 40 * 86_400];
             clock.set_offset(steps[world.below(8) as usize]);
             sleep(world.below(150) * MINUTE).await;
@@ -272,7 +272,7 @@ async fn disturb(world: &Arc<World>, replicas: &mut Vec<Replica>) {
                 world.log().broken_until = world.memory.wall_clock() + HOUR;
             }
             sleep((30 + world.below(120)) * MINUTE).await;
-            deploy(world, replicas).await;
+            deploy(world, instances).await;
         }
         _ => {}
     }
@@ -300,21 +300,21 @@ async fn every_run_succeeds_once_or_is_reported() {
         seen: BTreeMap::new(),
     };
     let world = Arc::new(World { memory: memory_at("01-01T00:00"), log: Mutex::new(log) });
-    let mut replicas: Vec<_> = (0..3).map(|_| Replica::start(&world)).collect();
+    let mut instances: Vec<_> = (0..3).map(|_| Instance::start(&world)).collect();
     for hour in 1..hours {
         let offset = [Duration::ZERO, HOUR / 2][world.log().edits.len() % 2];
         let fault_at = start + hour * HOUR + offset - MINUTE;
         let Ok(wait) = fault_at.duration_since(world.memory.wall_clock()) else { continue };
         sleep(wait).await;
         if hour % 300 == 1 {
-            deploy_while_blocked(&world, &mut replicas).await;
+            deploy_while_blocked(&world, &mut instances).await;
         } else {
-            disturb(&world, &mut replicas).await;
+            disturb(&world, &mut instances).await;
         }
     }
     sleep(12 * HOUR).await;
-    for replica in replicas {
-        replica.stop(false).await;
+    for instance in instances {
+        instance.stop(false).await;
     }
 
     let log = world.log();

@@ -44,10 +44,10 @@ pub(crate) fn renewer(nodes: &Nodes) -> Renewer {
     Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&nodes.spawner))
 }
 
-fn kept(nodes: &Nodes, held: HeldLock, auto_extend: AutoExtend) -> Holding {
+fn kept(nodes: &Nodes, held: HeldLock, auto_renew: AutoRenew) -> Holding {
     let renewer = renewer(nodes);
     Holding {
-        kept: renewer.register(Arc::new(held), auto_extend, SystemClock.now()),
+        kept: renewer.register(Arc::new(held), auto_renew, SystemClock.now()),
         _renewer: renewer,
     }
 }
@@ -61,8 +61,8 @@ pub(crate) async fn held(
     HeldLock::new(nodes, spec, won, max_hold, &Arc::new(Entropy::seeded(1)))
 }
 
-async fn hold(nodes: &Arc<Nodes>, max_hold: Option<Duration>, auto_extend: AutoExtend) -> Holding {
-    kept(nodes, held(nodes, spec(), max_hold).await, auto_extend)
+async fn hold(nodes: &Arc<Nodes>, max_hold: Option<Duration>, auto_renew: AutoRenew) -> Holding {
+    kept(nodes, held(nodes, spec(), max_hold).await, auto_renew)
 }
 
 pub(crate) fn silence(nodes: &[Arc<Scripted>]) {
@@ -76,7 +76,7 @@ pub(crate) fn extends(node: &Scripted) -> usize {
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_renewed_every_third_of_the_ttl() {
     let (nodes, scripted) = nodes(5);
-    let held = hold(&nodes, None, AutoExtend::On).await;
+    let held = hold(&nodes, None, AutoRenew::On).await;
     sleep(spec().validity.ttl() * 20).await;
     assert!(held.life.is_valid());
     let count = extends(&scripted[0]);
@@ -88,8 +88,8 @@ async fn data_loss_triggers_a_renewal_even_after_the_handle_is_dropped() {
     let (nodes, scripted) = nodes(5);
     let held = Arc::new(held(&nodes, spec(), None).await);
     let renewer = renewer(&nodes);
-    let forgot = renewer.on_data_loss();
-    let _kept = renewer.register(held, AutoExtend::On, SystemClock.now());
+    let forgot = renewer.renew_all();
+    let _kept = renewer.register(held, AutoRenew::On, SystemClock.now());
     drop(renewer);
     forgot();
     sleep(MS).await;
@@ -100,7 +100,7 @@ async fn data_loss_triggers_a_renewal_even_after_the_handle_is_dropped() {
 async fn g5_a_loss_is_reported_before_the_validity_ends_whatever_the_nodes_do() {
     for moment in 0..100 {
         let (nodes, scripted) = nodes(5);
-        let held = hold(&nodes, None, AutoExtend::On).await;
+        let held = hold(&nodes, None, AutoRenew::On).await;
         sleep(moment * 23 * MS).await;
         silence(&scripted[..3]);
         let lost = held.life.ended();
@@ -126,7 +126,7 @@ async fn g5_a_loss_is_reported_before_the_validity_ends_whatever_the_nodes_do() 
 async fn g5_a_loss_is_reported_during_a_renewal_even_if_no_caller_waits_for_it() {
     let (nodes, scripted) = nodes(3);
     let long_timeout = LockSpec { time_limit: spec().validity.ttl(), ..spec() };
-    let held = kept(&nodes, held(&nodes, long_timeout, None).await, AutoExtend::On);
+    let held = kept(&nodes, held(&nodes, long_timeout, None).await, AutoRenew::On);
     silence(&scripted);
     let until = held.life.held_until().unwrap();
     sleep(until - NOTICE - MS - SystemClock.now()).await;
@@ -138,7 +138,7 @@ async fn g5_a_loss_is_reported_during_a_renewal_even_if_no_caller_waits_for_it()
 #[tokio::test(start_paused = true)]
 async fn a_lock_without_auto_renew_lasts_one_ttl() {
     let (nodes, scripted) = nodes(3);
-    let held = hold(&nodes, None, AutoExtend::Off).await;
+    let held = hold(&nodes, None, AutoRenew::Off).await;
     let until = held.life.held_until().unwrap();
     assert_eq!(held.life.ended().await, LostReason::Expired);
     assert_eq!(SystemClock.now(), until - NOTICE);
@@ -149,7 +149,7 @@ async fn a_lock_without_auto_renew_lasts_one_ttl() {
 async fn a_lock_ends_at_its_maximum_hold_time() {
     let (nodes, _scripted) = nodes(3);
     let begun = SystemClock.now();
-    let held = hold(&nodes, Some(3_500 * MS), AutoExtend::On).await;
+    let held = hold(&nodes, Some(3_500 * MS), AutoRenew::On).await;
     assert_eq!(held.life.ended().await, LostReason::MaxHold);
     assert_eq!(SystemClock.now(), begun + 3_495 * MS);
 }
@@ -157,7 +157,7 @@ async fn a_lock_ends_at_its_maximum_hold_time() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_renewal_keeps_the_deadline_and_is_retried() {
     let (nodes, scripted) = nodes(3);
-    let held = hold(&nodes, None, AutoExtend::On).await;
+    let held = hold(&nodes, None, AutoRenew::On).await;
     let until = held.life.held_until();
     silence(&scripted[..2]);
     sleep(600 * MS).await;
@@ -172,7 +172,7 @@ async fn a_failed_renewal_keeps_the_deadline_and_is_retried() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_renewal_is_retried_many_times_before_the_deadline() {
     let (nodes, scripted) = nodes(3);
-    let held = hold(&nodes, None, AutoExtend::On).await;
+    let held = hold(&nodes, None, AutoRenew::On).await;
     let refused = || after(0, Reply::Failed(NodeErrorKind::Refused.into()));
     scripted.iter().for_each(|node| node.plan(Verb::Extend, [refused()]));
     assert_eq!(held.life.ended().await, LostReason::Expired);
@@ -184,7 +184,7 @@ async fn a_failed_renewal_is_retried_many_times_before_the_deadline() {
 #[tokio::test(start_paused = true)]
 async fn a_short_renewal_covers_the_old_deadline_and_a_release_covers_the_longest_ttl() {
     let (nodes, scripted) = nodes(3);
-    let held = hold(&nodes, None, AutoExtend::Off).await;
+    let held = hold(&nodes, None, AutoRenew::Off).await;
     let until = held.life.held_until().unwrap();
     let of = |ms| Validity::new(ms * MS, 0.01).unwrap();
     held.extend(of(100)).await.unwrap();
@@ -215,7 +215,7 @@ async fn nothing_is_sent_for_a_lock_whose_deadline_has_passed() {
 #[tokio::test(start_paused = true)]
 async fn the_lock_ends_immediately_when_a_majority_has_lost_the_keys() {
     let (nodes, scripted) = nodes(5);
-    let held = hold(&nodes, None, AutoExtend::On).await;
+    let held = hold(&nodes, None, AutoRenew::On).await;
     scripted[..3].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
     let begun = SystemClock.now();
     assert_eq!(held.life.ended().await, LostReason::MajorityGone);
@@ -228,7 +228,7 @@ async fn the_lock_ends_immediately_when_a_majority_has_lost_the_keys() {
 #[tokio::test(start_paused = true)]
 async fn g6_a_reply_after_the_deadline_does_not_revive_the_lock() {
     let (nodes, scripted) = nodes(3);
-    let held = hold(&nodes, None, AutoExtend::Off).await;
+    let held = hold(&nodes, None, AutoRenew::Off).await;
     scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(40, KEPT)]));
     let until = held.life.held_until().unwrap();
     SystemClock.sleep_until(until - 20 * MS).await;
@@ -279,7 +279,7 @@ async fn an_acquire_names_the_nodes_that_had_granted_by_its_verdict() {
 #[tokio::test(start_paused = true)]
 async fn a_renewal_refused_by_a_majority_keeps_the_old_deadline() {
     let (nodes, scripted) = nodes(3);
-    let held = hold(&nodes, None, AutoExtend::Off).await;
+    let held = hold(&nodes, None, AutoRenew::Off).await;
     let refused = || after(0, Reply::Failed(NodeErrorKind::Refused.into()));
     scripted[..2].iter().for_each(|node| node.plan(Verb::Extend, [refused()]));
     let until = held.life.held_until();
@@ -291,7 +291,7 @@ async fn a_renewal_refused_by_a_majority_keeps_the_old_deadline() {
 #[tokio::test(start_paused = true)]
 async fn no_renewal_is_sent_after_the_release() {
     let (nodes, scripted) = nodes(3);
-    let held = hold(&nodes, None, AutoExtend::On).await;
+    let held = hold(&nodes, None, AutoRenew::On).await;
     let ended = held.life.ended();
     let (was, releasing) = held.release();
     assert!(was.is_ok());
@@ -311,7 +311,7 @@ async fn one_task_renews_many_locks_and_exits_after_the_last() {
     let mut all = Vec::new();
     for _ in 0..200 {
         let held = Arc::new(held(&nodes, spec(), None).await);
-        all.push(renewer.register(held, AutoExtend::On, SystemClock.now()));
+        all.push(renewer.register(held, AutoRenew::On, SystemClock.now()));
     }
     sleep(spec().validity.ttl() * 3).await;
     assert!(all.iter().all(|kept| kept.held.life.is_valid()));
@@ -335,7 +335,7 @@ async fn a_new_lock_that_is_due_first_is_renewed_in_time() {
     let long = LockSpec { validity: Validity::new(3_600_000 * MS, 0.01).unwrap(), ..spec() };
     for spec in [long, spec()] {
         let held = Arc::new(held(&nodes, spec, None).await);
-        let kept = renewer.register(held, AutoExtend::On, SystemClock.now());
+        let kept = renewer.register(held, AutoRenew::On, SystemClock.now());
         sleep(2_000 * MS).await;
         assert!(kept.held.life.is_valid());
         // Leak the registration so that the lock stays in the queue.
@@ -350,14 +350,14 @@ async fn consecutive_locks_rarely_wake_the_renewal_task() {
     let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&spawner) as Arc<dyn Spawner>);
     for _ in 0..100 {
         let held = Arc::new(held(&nodes, spec(), None).await);
-        drop(renewer.register(held, AutoExtend::On, SystemClock.now()));
+        drop(renewer.register(held, AutoRenew::On, SystemClock.now()));
         tokio::task::yield_now().await;
     }
     // Each wakeup of the renewal task spawns an empty task. That happens for the first lock and for
     // each lock that is due before all earlier ones, about five in a hundred.
     assert!(spawner.counts()[0] < 20, "{:?}", spawner.counts());
     let last = Arc::new(held(&nodes, spec(), None).await);
-    let kept = renewer.register(last, AutoExtend::On, SystemClock.now());
+    let kept = renewer.register(last, AutoRenew::On, SystemClock.now());
     sleep(spec().validity.ttl() * 3).await;
     assert!(kept.held.life.is_valid(), "a later lock should still be renewed");
 }
@@ -426,7 +426,7 @@ async fn a_panicking_observer_does_not_stop_any_renewals() {
     let renewer = renewer(&nodes);
     let register = async |nodes, spec| {
         let held = Arc::new(held(nodes, spec, None).await);
-        renewer.register(held, AutoExtend::On, SystemClock.now())
+        renewer.register(held, AutoRenew::On, SystemClock.now())
     };
     let panics = register(&nodes, spec()).await;
     let other = register(&calm, spec()).await;
@@ -446,7 +446,7 @@ fn each_runtime_renews_the_locks_that_were_acquired_on_it() {
     let register = async || {
         let (nodes, _scripted) = nodes(3);
         let held = Arc::new(held(&nodes, spec(), None).await);
-        renewer.register(held, AutoExtend::On, SystemClock.now())
+        renewer.register(held, AutoRenew::On, SystemClock.now())
     };
     let (passing, home) = (runtime(), runtime());
     let gone = passing.block_on(register());
@@ -490,7 +490,7 @@ async fn a_lock_that_already_lasts_until_max_hold_needs_no_renewal_but_still_end
 #[tokio::test(start_paused = true)]
 async fn g5_a_max_hold_that_ends_before_the_first_renewal_is_reported_in_time() {
     let (nodes, _) = nodes(1);
-    let held = hold(&nodes, Some(100 * MS), AutoExtend::On).await;
+    let held = hold(&nodes, Some(100 * MS), AutoRenew::On).await;
     sleep(99 * MS).await;
     assert!(held.has_ended());
 }
@@ -541,7 +541,7 @@ async fn a_silent_node_that_needs_a_repair_does_not_make_the_last_renewal_late()
 async fn a_lock_without_auto_renew_sends_only_the_renewal_that_a_repair_needs() {
     let (nodes, scripted) = nodes(3);
     scripted[0].plan(Verb::Acquire, [after(0, Reply::Denied)]);
-    let held = hold(&nodes, None, AutoExtend::Off).await;
+    let held = hold(&nodes, None, AutoRenew::Off).await;
     held.life.ended().await;
     assert_eq!(extends(&scripted[0]), 1);
     assert!(matches!(held.life.lost_error(), Error::Lost { is_renewal_unsent: false, .. }));
@@ -553,9 +553,9 @@ async fn data_loss_during_a_renewal_triggers_another_one_right_after_it() {
     scripted[0].plan(Verb::Extend, [after(20, KEPT)]);
     let renewer = renewer(&nodes);
     let held = Arc::new(held(&nodes, spec(), None).await);
-    let _kept = renewer.register(held, AutoExtend::On, SystemClock.now());
+    let _kept = renewer.register(held, AutoRenew::On, SystemClock.now());
     for _ in 0..2 {
-        renewer.on_data_loss()();
+        renewer.renew_all()();
         sleep(15 * MS).await;
     }
     assert_eq!(extends(&scripted[0]), 2);
@@ -566,7 +566,7 @@ async fn g7_an_idle_renewal_task_exits_when_its_handle_is_dropped() {
     let (nodes, _) = nodes(1);
     let renewer = renewer(&nodes);
     let held = Arc::new(held(&nodes, spec(), None).await);
-    assert!(renewer.register(held, AutoExtend::On, SystemClock.now()).leave());
+    assert!(renewer.register(held, AutoRenew::On, SystemClock.now()).leave());
     let metrics = tokio::runtime::Handle::current().metrics();
     sleep(1_000 * MS).await;
     assert_eq!(metrics.num_alive_tasks(), 1);
@@ -607,7 +607,7 @@ async fn g8_a_renewal_that_is_still_waiting_for_replies_is_not_reported_as_unsen
     let (nodes, scripted) = nodes(1);
     silence(&scripted);
     let spec = LockSpec { time_limit: 5_000 * MS, ..spec() };
-    let held = kept(&nodes, held(&nodes, spec, None).await, AutoExtend::On);
+    let held = kept(&nodes, held(&nodes, spec, None).await, AutoRenew::On);
     held.life.ended().await;
     assert!(matches!(held.life.lost_error(), Error::Lost { is_renewal_unsent: false, .. }));
 }
@@ -684,7 +684,7 @@ async fn no_renewal_is_planned_at_the_end_of_max_hold_or_within_a_millisecond_of
 async fn g8_a_timeout_is_not_blamed_on_a_connection_task_that_does_not_exist() {
     let (nodes, scripted) = nodes(1);
     silence(&scripted);
-    let held = hold(&nodes, None, AutoExtend::On).await;
+    let held = hold(&nodes, None, AutoRenew::On).await;
     held.life.ended().await;
     assert!(matches!(held.life.lost_error(), Error::Lost { is_renewal_unsent: false, .. }));
 }

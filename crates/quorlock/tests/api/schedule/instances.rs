@@ -1,4 +1,4 @@
-//! Tests what replicas learn from each other: unfinished runs, edited schedules, deaths and attempts.
+//! Tests what instances learn from each other: unfinished runs, edited schedules, deaths and attempts.
 
 use std::future::pending;
 
@@ -20,7 +20,7 @@ async fn assert_quiet(job: &mut ScheduledJob) {
     timeout(SECOND / 2, job.next()).await.expect_err("there is no attempt and no error");
 }
 
-/// Starts a replica whose attempt never ends, as far as the nodes can tell.
+/// Starts an instance whose attempt never ends, as far as the nodes can tell.
 async fn die(memory: &InMemory) {
     let mut job = job(memory, MONTHLY);
     let work = async {
@@ -32,7 +32,7 @@ async fn die(memory: &InMemory) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_replica_resumes_an_attempted_run_for_a_day() {
+async fn a_new_instance_resumes_an_attempted_run_for_a_day() {
     let memory = memory_at("02-01T02:00");
     fail(&mut job(&memory, MONTHLY)).await;
     memory.set_wall_clock(utc("02-02T02:00"));
@@ -41,7 +41,7 @@ async fn a_new_replica_resumes_an_attempted_run_for_a_day() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_starts_during_an_outage_resumes_the_run_afterward() {
+async fn an_instance_that_starts_during_an_outage_resumes_the_run_afterward() {
     let memory = memory_at("02-01T02:00");
     die(&memory).await;
     sleep(2 * HOUR).await;
@@ -76,7 +76,7 @@ async fn an_unfinished_run_beyond_reach_is_reported_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_run_that_an_old_replica_is_still_completing_is_not_reported() {
+async fn a_run_that_an_old_instance_is_still_completing_is_not_reported() {
     let memory = memory_at("02-01T02:00");
     let mut old = job(&memory, MONTHLY);
     let slow = old.next().await.unwrap().run(async {
@@ -147,7 +147,7 @@ async fn cancellation_and_max_hold_are_not_deaths() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn max_attempts_counts_all_replicas_and_starts_again_with_each_run() {
+async fn max_attempts_counts_all_instances_and_starts_again_with_each_run() {
     let memory = memory_at("02-01T02:00");
     let [mut first, mut last, mut idle] = [(); 3].map(|()| job(&memory, MONTHLY).max_attempts(3));
     let holder = memory.redlock().lock("a").await.unwrap();
