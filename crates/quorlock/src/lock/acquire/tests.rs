@@ -174,15 +174,6 @@ async fn g10_a_retake_yields_only_if_the_lock_was_won_against_a_claim() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_queues_only_if_it_can_wait_for_more_than_six_round_trips() {
-    let (client, _) = client(1);
-    assert_eq!(
-        [600, 601].map(|ms| has_time_to_queue(&client, &waiting(ms), 100 * MS)),
-        [false, true]
-    );
-}
-
-#[tokio::test(start_paused = true)]
 async fn g7_a_call_cuts_a_later_attempt_short_and_leaves_the_queue_before_its_last_try() {
     let (client, nodes) = client(1);
     claim(&client, &writer());

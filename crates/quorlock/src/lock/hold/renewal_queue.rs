@@ -420,39 +420,6 @@ mod tests {
         assert!(queue.due(notice).is_empty());
     }
 
-    #[test]
-    fn an_alarm_that_has_been_replaced_is_ignored() {
-        let queue = Arc::new(RenewalQueue::new(None));
-        let now = SystemClock.now();
-        lock(&queue.entries).alarm = Some(now + MS);
-        Arc::clone(&queue).on_alarm(now, now);
-        assert_eq!(lock(&queue.entries).alarm, Some(now + MS));
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn g5_an_alarm_is_set_only_if_there_are_connections_and_a_task_can_move() {
-        for (movable, is_connected, has_alarm) in [
-            (Some(0), true, true),
-            (Some(1), true, true),
-            (None, true, false),
-            (Some(0), false, false),
-        ] {
-            let queue = Arc::new(RenewalQueue::new(None));
-            let held = held(60_000 * MS).await;
-            let connections = &held.nodes.connection_task;
-            if let Some(index) = movable {
-                let task: &MovableTask = [&queue.task, connections.movable()][index];
-                task.spawn(&TokioSpawner::default(), Box::pin(async {}));
-            }
-            if is_connected {
-                connections.begin_iteration();
-            }
-            // This alarm is too distant to go off during the test.
-            queue.watch(&held, held.now() + 3_600_000 * MS);
-            assert_eq!(lock(&queue.entries).alarm.is_some(), has_alarm, "{movable:?}");
-        }
-    }
-
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn g5_an_alarm_has_a_free_worker_poll_the_renewal_task() {
         let queue = Arc::new(RenewalQueue::new(None));

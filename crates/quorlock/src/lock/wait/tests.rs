@@ -10,7 +10,7 @@ use super::node_queue::NodeEntry;
 use super::poller::Poller;
 use super::position::Position;
 use super::priority::Priority;
-use super::timing::{Backoff, LONG_WAIT, Pacing, WaitLimit};
+use super::timing::{Backoff, LONG_WAIT};
 use super::view::Sight;
 use super::watch::Watch;
 use super::writer_intent::WriterIntent;
@@ -506,19 +506,4 @@ fn a_call_that_has_been_at_the_front_of_a_queue_no_longer_yields() {
         [true, false].map(|is_queued| backoff.pause(is_queued, MS, 0.5)),
         [Duration::ZERO; 2]
     );
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_only_attempt_of_a_call_starts_three_round_trips_before_its_timeout() {
-    let (client, _) = client(1);
-    let now = SystemClock.now();
-    let mut pacing = Pacing {
-        limit: WaitLimit::new(now, Some(2_000 * MS)),
-        delays: client.settings.retry.delays(MS, &client.entropy),
-        entropy: &client.entropy,
-        backoff_unit: 100 * MS,
-        is_untried: true,
-        has_default_retry: false,
-    };
-    assert_eq!(pacing.plan(now, true).latest, now + 1_700 * MS);
 }

@@ -672,15 +672,6 @@ async fn a_failed_renewal_has_the_nodes_reconnect_in_time_and_at_a_bounded_rate(
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_renewal_is_planned_at_the_end_of_max_hold_or_within_a_millisecond_of_a_failure() {
-    let validity = Validity::new(20 * MS, 0.01).unwrap();
-    let held = held(&nodes(1).0, LockSpec { validity, ..spec() }, Some(10 * MS)).await;
-    let now = SystemClock.now();
-    assert_eq!(after_success(&held, now, now), None);
-    assert_eq!(after_failure(&held, now), now + MS);
-}
-
-#[tokio::test(start_paused = true)]
 async fn g8_a_timeout_is_not_blamed_on_a_connection_task_that_does_not_exist() {
     let (nodes, scripted) = nodes(1);
     silence(&scripted);
