@@ -33,6 +33,13 @@ impl Fixture {
         Self { nodes, net, redlock: redlock.expect("the settings should be valid"), events }
     }
 
+    /// Uses a handle without an observer, which is the default.
+    fn unobserved(size: usize) -> Self {
+        let (nodes, net, builder) = pipes(size);
+        let redlock = builder.ttl(TTL).build().expect("the settings should be valid");
+        Self { nodes, net, redlock, events: Events::default() }
+    }
+
     fn relays(&self) -> impl Iterator<Item = Relay> {
         self.nodes.iter().map(|node| self.net.relay(&node.name()))
     }
@@ -364,7 +371,7 @@ async fn g7_a_long_attempt_counts_toward_the_ten_seconds_without_a_quorum() {
 #[tokio::test(start_paused = true)]
 async fn g9_a_job_succeeds_once_on_a_single_slow_server() {
     for round_trip in [600, 1_000, 2_000, 3_300] {
-        let fixture = Fixture::new(1);
+        let fixture = Fixture::unobserved(1);
         fixture.set_round_trip(round_trip);
         for expected in [JobOutcome::Succeeded(()), JobOutcome::AlreadyDone] {
             let request = fixture.redlock.lock("a").wait_for(MINUTE);

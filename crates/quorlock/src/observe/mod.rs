@@ -389,10 +389,6 @@ impl EventSink {
         Self(Some(observer))
     }
 
-    pub(crate) fn has_observer(&self) -> bool {
-        self.0.is_some()
-    }
-
     /// Passes an event to the observer. The event is not constructed if there is no observer.
     pub(crate) fn emit(&self, event: impl FnOnce() -> Event) {
         if let Some(observer) = &self.0 {

@@ -246,9 +246,7 @@ impl NodeCore {
             self.release_answered.notify_waiters();
         }
         self.report_dropped(dropped);
-        if self.events.has_observer() {
-            self.observe_replies(arrived);
-        }
+        self.observe_replies(arrived);
         for (sent, outcome) in arrived.drain(..) {
             self.respond(origin, sent, outcome);
         }
