@@ -161,10 +161,10 @@ async fn a_new_handle_has_its_first_lock_after_four_round_trips() {
         let (nodes, net, builder) = pipes(size);
         nodes.iter().for_each(|node| net.relay(&node.name()).slow(round_trip / 2));
         // The first client of a server also has to load the scripts.
-        for (redlock, expected) in [(builder.build().unwrap(), 5), (handle(&nodes, &net), 4)] {
+        for redlock in [builder.build().unwrap(), handle(&nodes, &net)] {
             let start = Instant::now();
             let took = redlock.lock("a").run(async { start.elapsed() }).await.unwrap();
-            assert_eq!(took, expected * round_trip, "{size} nodes");
+            assert_eq!(took, 4 * round_trip, "{size} nodes");
         }
     }
 }

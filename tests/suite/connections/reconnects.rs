@@ -98,11 +98,11 @@ async fn g7_no_commands_accumulate_for_a_frozen_node_that_is_marked_as_down() {
     for _ in 0..scaled(400, 2_000) {
         drop(redlock.lock("a").await.unwrap());
     }
-    // The only traffic to the node is connection attempts. Each sends a few commands.
+    // The only traffic to the node is connection attempts. Each sends the first group of the handshake.
     let attempts =
         || usize::try_from(proxy.accepted() - before.2).expect("the count should fit") + 1;
     let sent = usize::try_from(proxy.requests() - before.1).expect("the count should fit");
-    assert!(sent <= 5 * attempts(), "{sent} commands in {} attempts", attempts());
+    assert!(sent <= 9 * attempts(), "{sent} commands in {} attempts", attempts());
     assert!(proxy.connections() <= 3, "the silent connection and two attempts");
     eventually("no task is waiting for the node", async || tasks() <= before.0 + 10 * attempts())
         .await;
