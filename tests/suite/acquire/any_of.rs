@@ -11,9 +11,8 @@ use quorlock_testkit::embedded::EmbeddedNode;
 use quorlock_testkit::simulation::Dice;
 use tokio::time::{Instant, sleep};
 
-use crate::support::MS;
-use crate::support::{assert_no_residue, cluster, pipes, redlock};
-use crate::waiting::notifications::{commands, handle};
+use crate::support::embedded::{commands, handle, handle_with_retry};
+use crate::support::{MS, assert_no_residue, cluster, pipes, redlock};
 
 fn slots(count: usize) -> impl Iterator<Item = String> {
     (0..count).map(|number| format!("import#{number}"))
@@ -102,11 +101,7 @@ async fn the_only_free_lock_is_found_with_a_single_scan() {
 async fn a_free_lock_is_found_by_polling_if_tracking_is_refused() {
     let (nodes, net, _) = pipes(3);
     nodes.iter().for_each(EmbeddedNode::refuse_tracking);
-    let redlock = crate::waiting::notifications::handle_with_retry(
-        quorlock::Retry::between(MS, 9 * MS),
-        &nodes,
-        &net,
-    );
+    let redlock = handle_with_retry(quorlock::Retry::between(MS, 9 * MS), &nodes, &net);
     let held = join_all(slots(4).map(|name| redlock.lock(name).into_future())).await;
     assert!(redlock.try_any_of(slots(4)).await.unwrap().is_none());
     let waiting = tokio::spawn(redlock.any_of(slots(4)).into_future());

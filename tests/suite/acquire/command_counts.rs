@@ -3,54 +3,20 @@
 //! A release uses the server's native compare-and-delete command if there is one, and a script
 //! otherwise.
 
+use std::time::Duration;
+
+use quorlock::{Builder, NodeRelease, Redlock, ReleaseReport};
+use quorlock_testkit::command_proxy::{Action, intercept};
+use quorlock_testkit::{Backend, Cluster, skip};
+use tokio::time::Instant;
+
+use crate::support::command_counts::{DELETES, count, native, runs};
 use crate::support::{
     BOUND, MINUTE, assert_no_residue, builder, builder_for, cluster, connected, delete, eventually,
     occupy, owners, patient, pipes, plaintext_cluster, proxied, redlock_as, set_user,
 };
-use quorlock::{Builder, NodeRelease, Redlock, ReleaseReport};
-use quorlock_testkit::command_proxy::{Action, intercept};
-use quorlock_testkit::{Backend, Cluster, Node, skip};
-use redis::{Value, from_redis_value};
-use std::time::Duration;
-use tokio::time::Instant;
 
-const DELETES: [&str; 2] = ["delifeq", "delex"];
 const CYCLES: u64 = 20;
-
-/// Returns how many times the nodes have executed `command` in total.
-pub(crate) async fn runs(cluster: &Cluster, command: &str) -> u64 {
-    let counts = cluster.nodes().iter().map(|node| runs_on(node, command));
-    futures::future::join_all(counts).await.into_iter().sum()
-}
-
-async fn runs_on(node: &Node, command: &str) -> u64 {
-    if let Some(embedded) = node.embedded() {
-        return count(&embedded.log(), command);
-    }
-    let stats = node.command(&["INFO", "commandstats"]).await.expect("the node replies");
-    let stats: String = from_redis_value(stats).expect("INFO returns a string");
-    let prefix = format!("cmdstat_{command}:calls=");
-    // The server counts a refused command under `rejected_calls`, not under `calls`.
-    let calls = stats.lines().find_map(|line| line.strip_prefix(&prefix)?.split(',').next());
-    calls.map_or(0, |calls| calls.parse().expect("the call count is a number"))
-}
-
-/// Returns how many lines in an embedded node's log start with `command`.
-pub(crate) fn count(log: &[String], command: &str) -> u64 {
-    let is_match = |line: &&String| {
-        line.split(' ').next().is_some_and(|word| word.eq_ignore_ascii_case(command))
-    };
-    log.iter().filter(is_match).count() as u64
-}
-
-/// Returns the name of the server's native compare-and-delete command, if it reports one.
-pub(crate) async fn native(cluster: &Cluster) -> Option<&'static str> {
-    let command = [["COMMAND", "INFO"], DELETES].concat();
-    let known = cluster.node(0).command(&command).await.expect("the node replies");
-    let Value::Array(known) = known else { panic!("{known:?}") };
-    let has = DELETES.into_iter().zip(known).find(|(_, known)| *known != Value::Nil);
-    has.map(|(name, _)| name)
-}
 
 /// Returns the number of nodes that hold the lock `a`.
 async fn holding(cluster: &Cluster) -> usize {

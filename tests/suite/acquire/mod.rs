@@ -2,7 +2,7 @@
 
 mod any_of;
 mod basics;
-pub(crate) mod command_counts;
+mod command_counts;
 mod foreign_keys;
 mod invalid_input;
 mod other_servers;

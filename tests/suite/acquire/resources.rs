@@ -1,15 +1,17 @@
 //! Tests lock names. Each node locks either all resources of a lock or none, and every name reaches
 //! the nodes byte for byte.
 
-use crate::support::{
-    BOUND, assert_no_residue, cluster, delete, eventually, occupy, owners, patient,
-};
-use crate::waiting::notifications::handle;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
 use futures::future::join_all;
 use quorlock::{Error, Lease, Resources};
 use quorlock_testkit::Cluster;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+
+use crate::support::embedded::handle;
+use crate::support::{
+    BOUND, assert_no_residue, cluster, delete, eventually, occupy, owners, patient,
+};
 
 #[tokio::test]
 async fn resources_are_sorted_and_deduplicated_and_each_has_its_own_key() {

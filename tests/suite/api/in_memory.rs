@@ -10,7 +10,7 @@ use quorlock::{Builder, Error, InMemory, Redlock, Retry};
 use quorlock_testkit::embedded::EmbeddedNode;
 use tokio::time::{Instant, sleep};
 
-use crate::renewal::outages::PausedClock;
+use crate::support::embedded::PausedClock;
 use crate::support::{MAX_TTL, MINUTE, MS, TTL, pipes};
 
 /// Runs `test` with two handles on embedded nodes, and then with two on an in-memory store.

@@ -1,21 +1,23 @@
 //! Tests what is preserved when a lock is transferred to another handle or downgraded to a read
 //! lock.
 
-use crate::renewal::outages::PausedClock;
-use crate::support::{
-    Events, MAX_TTL, MS, TTL, cluster, connected, delete, eventually, holders, owners, patient,
-    pipes, redlock,
-};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
 use futures::future::BoxFuture;
 use quorlock::seam::Clock;
 use quorlock::{
     Error, Event, Guard, Lease, LockRequest, LostReason, NodeRelease, ReadGuard, Redlock,
 };
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, advance, sleep, timeout};
+
+use crate::support::embedded::PausedClock;
+use crate::support::{
+    Events, MAX_TTL, MS, TTL, cluster, connected, delete, eventually, holders, owners, patient,
+    pipes, redlock,
+};
 
 #[tokio::test]
 async fn another_handle_resumes_a_lease_and_the_lock_is_never_free_in_between() {

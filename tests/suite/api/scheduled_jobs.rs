@@ -11,7 +11,7 @@ use quorlock_testkit::{Backend, skip};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::renewal::outages::PausedClock;
+use crate::support::embedded::PausedClock;
 use crate::support::{
     Events, MAX_TTL, MINUTE, MS, TTL, pipes, plaintext_cluster, redlock_as, set_user,
 };

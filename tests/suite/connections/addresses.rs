@@ -7,8 +7,8 @@ use std::process::Command;
 use quorlock::Event;
 use quorlock_testkit::{Backend, Cluster, Node, USER, skip};
 
-use crate::faults::processes::OtherProcess;
 use crate::support::intermediaries::Forwarder;
+use crate::support::other_process::OtherProcess;
 use crate::support::{
     MINUTE, assert_no_residue, builder_for, builder_via, cluster, connected, eventually, holders,
     node_names, open_cluster, patient, plaintext_cluster,

@@ -8,9 +8,8 @@ use quorlock::{Error, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::support::embedded::{forbid, handle};
 use crate::support::{MAX_TTL, MINUTE, MS, TTL, pipes};
-use crate::waiting::notifications::handle;
-use crate::waiting::progress::forbid;
 
 /// The time without a reply after which a connection is stale, as the manual states it.
 const STALE_AFTER: Duration = Duration::from_secs(15);

@@ -13,7 +13,7 @@ use quorlock_testkit::proxy::Relay;
 use quorlock_testkit::scaled;
 use tokio::time::Instant;
 
-use crate::faults::processes::OtherProcess;
+use crate::support::other_process::OtherProcess;
 use crate::support::{
     BOUND, Events, MINUTE, TTL, assert_no_residue, builder, cluster, connected, eventually,
     holders, node_name, patient, pipes, plaintext_cluster, proxied,

@@ -9,9 +9,8 @@ use quorlock_testkit::command_proxy::{Action, CommandProxy};
 use quorlock_testkit::embedded::{EmbeddedNode, Reply};
 use tokio::time::sleep;
 
+use crate::support::waiters::{queue_entries, spawn_waiter};
 use crate::support::{BOUND, Events, MAX_TTL, MINUTE, MS, eventually, pipes};
-use crate::waiting::notifications::spawn_waiter;
-use crate::waiting::queues::queue_entries;
 
 const BUSY: &[u8] = b"-BUSY Redis is busy running a script.\r\n";
 const LOADING: &[u8] = b"-LOADING Redis is loading the dataset in memory\r\n";

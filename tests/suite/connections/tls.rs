@@ -7,7 +7,7 @@ use quorlock_testkit::{Cluster, Node, Tls, USER, skip};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tempfile::NamedTempFile;
 
-use crate::faults::processes::OtherProcess;
+use crate::support::other_process::OtherProcess;
 use crate::support::tls_proxy::TlsProxy;
 use crate::support::{
     MAX_TTL, all_vote, builder_via, cluster, eventually, holders, node_names, plaintext_cluster,

@@ -5,7 +5,7 @@
 
 use quorlock_testkit::{Cluster, Node, manual_page};
 
-use crate::faults::processes::OtherProcess;
+use crate::support::other_process::OtherProcess;
 use crate::support::{cluster, eventually, holders};
 
 const RESOURCE: &str = "invoice:42";

@@ -12,12 +12,11 @@ use quorlock::{
     Builder, Error, Event, Fenced, FencingToken, Guard, InvalidInput, Lease, NodeError,
     NodeErrorKind, Redlock,
 };
-use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
-use quorlock_testkit::scaled;
+use quorlock_testkit::{Cluster, scaled};
 use tokio::time::{advance, sleep, sleep_until};
 
-use crate::acquire::command_counts::count;
+use crate::support::command_counts::count;
 use crate::support::{
     BOUND, Events, MAX_TTL, MINUTE, TTL, cluster, connected, eventually, holders, patient, pipes,
 };

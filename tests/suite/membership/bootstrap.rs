@@ -7,9 +7,8 @@ use futures::future::join_all;
 use quorlock::{Error, NodeError, NodeErrorKind, Redlock};
 use tokio::time::sleep;
 
+use crate::support::embedded::{client, handle};
 use crate::support::{BOUND, MINUTE, TTL, builder_for, new_nodes, pipes};
-use crate::waiting::notifications::handle;
-use crate::waiting::progress::client;
 
 #[tokio::test]
 async fn concurrent_bootstraps_of_new_nodes_all_succeed() {

@@ -2,17 +2,20 @@
 //!
 //! The tests cover new, restarted and flushed nodes, when their quarantine starts, and how it ends.
 
-use crate::support::{
-    BOUND, Events, MINUTE, builder_for, cluster, connected, delete, eventually, holders, new_nodes,
-    node_name, occupy, patient, pipes,
-};
+use std::time::Duration;
+
 use futures::future::join_all;
 use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 use quorlock::seam::text::JOIN;
 use quorlock::{Builder, Error, Event, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Role};
 use quorlock_testkit::{Backend, Cluster, Node, skip};
-use std::time::Duration;
+
+use crate::support::embedded::handle;
+use crate::support::{
+    BOUND, Events, MINUTE, builder_for, cluster, connected, delete, eventually, holders, new_nodes,
+    node_name, occupy, patient, pipes,
+};
 
 /// Builds a handle that records its events and has not connected yet.
 fn observed_handle(cluster: &Cluster) -> (Redlock, Events) {
@@ -151,7 +154,7 @@ async fn g1_a_restarted_node_is_quarantined_even_if_its_record_survived() {
         let mut redlock = builder.build().unwrap();
         redlock.lock("a").await.unwrap().release().await.unwrap();
         if is_new {
-            redlock = crate::waiting::notifications::handle(&nodes, &net);
+            redlock = handle(&nodes, &net);
             // Let the connections of the old handle close.
             tokio::time::sleep(Duration::from_millis(1)).await;
         }

@@ -11,12 +11,12 @@ use quorlock::{Builder, Event, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::task::JoinSet;
 
+use crate::support::embedded::cut;
 use crate::support::intermediaries::Forwarder;
 use crate::support::{
     Events, MAX_TTL, MINUTE, builder_for, cluster_builder, eventually, holders, pipes,
     plaintext_cluster,
 };
-use crate::waiting::progress::cut;
 
 const NODES: usize = 5;
 const TTL: Duration = Duration::from_secs(2);

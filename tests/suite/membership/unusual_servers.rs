@@ -6,33 +6,16 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorlock::seam::{MEMBERSHIP_KEY_PREFIX, text};
-use quorlock::{Builder, Error, Event, NodeError, NodeErrorKind, NodeStatus, Redlock};
+use quorlock::{Error, Event, NodeError, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::command_proxy::{Action, intercept};
 use quorlock_testkit::embedded::{EmbeddedNode, Mode, PipeNet, Reply, Role};
 use tokio::time::{Instant, sleep};
 
+use crate::support::embedded::{bootstrap_failure, handle, unused_node};
 use crate::support::{Events, MAX_TTL, MINUTE, MS, SOMEBODY, TTL, connected, pipes};
-use crate::waiting::notifications::handle;
-
-/// Returns a node that has run for an hour without a client, and a builder for it.
-fn unused_node() -> (EmbeddedNode, Builder) {
-    let node = EmbeddedNode::pipe("node");
-    node.has_run_for(60 * MINUTE);
-    let net = Arc::new(PipeNet::new([node.clone()]));
-    let builder = Redlock::builder([node.url()]).ttl(TTL).max_ttl(MINUTE).connector(net);
-    (node, builder)
-}
 
 fn deny(node: &EmbeddedNode, command: &'static str) {
     node.override_reply(command, Reply::Error("NOPERM this user has no permissions".to_owned()));
-}
-
-/// Returns the error with which the only node rejects a bootstrap.
-async fn bootstrap_failure(redlock: &Redlock) -> NodeError {
-    match redlock.bootstrap().await {
-        Err(Error::NotNew { mut failures, .. }) if failures.len() == 1 => failures.remove(0),
-        other => panic!("expected one refusal: {other:?}"),
-    }
 }
 
 #[tokio::test(start_paused = true)]

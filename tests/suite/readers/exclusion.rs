@@ -13,9 +13,8 @@ use quorlock_testkit::scaled;
 use quorlock_testkit::simulation::Dice;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::MS;
-use crate::support::{TTL, assert_no_residue, builder, cluster, pipes, redlock};
-use crate::waiting::notifications::handle;
+use crate::support::embedded::{handle, handle_with_retry};
+use crate::support::{MS, TTL, assert_no_residue, builder, cluster, pipes, redlock};
 
 /// The amount that a writer adds to the shared counter. It exceeds any possible number of readers.
 const WRITING: isize = 1_000;
@@ -98,7 +97,7 @@ async fn a_writer_never_overlaps_with_another_holder() {
         let state = Arc::new(AtomicIsize::new(0));
         let retry = quorlock::Retry::between(MS, 20 * MS);
         let tasks = (seed..seed + 10).map(|task| {
-            let redlock = crate::waiting::notifications::handle_with_retry(retry, &nodes, &net);
+            let redlock = handle_with_retry(retry, &nodes, &net);
             tokio::spawn(read_and_write(redlock, task, Arc::clone(&state)))
         });
         let writes: usize = join_all(tasks).await.into_iter().map(Result::unwrap).sum();

@@ -14,9 +14,8 @@ use tokio::sync::Barrier;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, advance, sleep, timeout};
 
-use crate::support::MS;
-use crate::support::{TTL, cluster, patient, pipes};
-use crate::waiting::notifications::{commands, handle, handle_with_retry};
+use crate::support::embedded::{commands, handle, handle_with_retry};
+use crate::support::{MS, TTL, cluster, patient, pipes};
 
 /// Returns the number of readers that `node` has recorded for the lock `r`.
 fn readers(node: &EmbeddedNode) -> usize {

@@ -6,9 +6,9 @@ use quorlock::Error;
 use quorlock_testkit::embedded::EmbeddedNode;
 use tokio::time::{sleep, timeout};
 
+use crate::support::embedded::{client, clients, handle};
+use crate::support::waiters::spawn_waiter;
 use crate::support::{MINUTE, MS, pipes};
-use crate::waiting::notifications::{handle, spawn_waiter};
-use crate::waiting::progress::{client, clients};
 
 const INTENT_KEY: &str = "quorlock:bar:r";
 

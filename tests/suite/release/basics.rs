@@ -1,18 +1,20 @@
 //! Tests single and batched releases: the report for each node, that other clients' keys are left
 //! alone, and that none of the lock's keys remain.
 
-use crate::acquire::command_counts::{count, native, runs};
-use crate::support::{
-    BOUND, Events, SOMEBODY, TTL, assert_no_residue, cluster, delete, eventually, gray_code, has,
-    node_name, occupy, owners, patient, pattern, pipes, plaintext_cluster, proxied, redlock_as,
-    set_user,
-};
+use std::future::IntoFuture;
+
 use futures::FutureExt;
 use futures::future::join_all;
 use quorlock::{Error, Guard, LostReason, NodeErrorKind, NodeRelease, Redlock, ReleaseReport};
 use quorlock_testkit::embedded::EmbeddedNode;
 use quorlock_testkit::{Backend, Cluster, skip};
-use std::future::IntoFuture;
+
+use crate::support::command_counts::{count, native, runs};
+use crate::support::{
+    BOUND, Events, SOMEBODY, TTL, assert_no_residue, cluster, delete, eventually, gray_code, has,
+    node_name, occupy, owners, patient, pattern, pipes, plaintext_cluster, proxied, redlock_as,
+    set_user,
+};
 
 #[tokio::test]
 async fn g8_the_release_report_lists_every_node_and_its_outcome() {

@@ -8,7 +8,7 @@ use quorlock::{Error, Event, Guard, InvalidInput, NodeRelease, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::time::{Instant, sleep};
 
-use crate::faults::processes::OtherProcess;
+use crate::support::other_process::OtherProcess;
 use crate::support::{
     BOUND, Events, MAX_TTL, SOMEBODY, TTL, cluster, eventually, holders, pipes, pttls,
 };

@@ -1,17 +1,19 @@
 //! Tests extending a lock: when the extension succeeds, when the lock is permanently lost, which
 //! nodes are repaired, and that other clients' keys are left alone.
 
-use crate::support::{
-    Events, MINUTE, MS, SOMEBODY, TTL, assert_no_residue, cluster, delete, eventually, gray_code,
-    has, occupy, owners, patient, pattern, pipes, pttls,
-};
-use crate::waiting::notifications::commands;
+use std::time::Duration;
+
 use futures::FutureExt;
 use quorlock::{Error, Event, Guard, LostReason, Redlock};
 use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::EmbeddedNode;
-use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::support::embedded::commands;
+use crate::support::{
+    Events, MINUTE, MS, SOMEBODY, TTL, assert_no_residue, cluster, delete, eventually, gray_code,
+    has, occupy, owners, patient, pattern, pipes, pttls,
+};
 
 /// The one-way latency of a slow link.
 const LATENCY: Duration = Duration::from_millis(10);

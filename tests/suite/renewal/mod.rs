@@ -6,4 +6,4 @@ mod clock_drift;
 mod late_replies;
 mod loss;
 mod manual;
-pub(crate) mod outages;
+mod outages;

@@ -2,16 +2,15 @@
 //! states: six seconds with a TTL of ten seconds.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
-use futures::future::BoxFuture;
-use quorlock::seam::Clock;
 use quorlock::{Error, Event, Guard, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::proxy::Direction;
 use quorlock_testkit::scaled;
 use tokio::time::{sleep, timeout};
 
+use crate::support::embedded::PausedClock;
 use crate::support::{Events, MS, pipes};
 
 const TTL: Duration = Duration::from_secs(10);
@@ -25,25 +24,6 @@ enum Fault {
     RepliesLost,
     Restarted,
     Loading,
-}
-
-/// A clock whose wall-clock time also follows tokio's paused time, so that a transferred lease
-/// ages.
-#[derive(Debug)]
-pub(crate) struct PausedClock(pub(crate) tokio::time::Instant, pub(crate) SystemTime);
-
-impl Clock for PausedClock {
-    fn now(&self) -> Instant {
-        tokio::time::Instant::now().into_std()
-    }
-
-    fn wall(&self) -> SystemTime {
-        self.1 + self.0.elapsed()
-    }
-
-    fn sleep_until(&self, deadline: Instant) -> BoxFuture<'static, ()> {
-        Box::pin(tokio::time::sleep_until(deadline.into()))
-    }
 }
 
 /// Three nodes and a connected handle.

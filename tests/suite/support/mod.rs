@@ -3,10 +3,14 @@
 //!
 //! Several helpers take a set of nodes as a bit mask, in which bit `i` stands for node `i`.
 
+pub(crate) mod command_counts;
+pub(crate) mod embedded;
 pub(crate) mod fake_node;
 pub(crate) mod intermediaries;
+pub(crate) mod other_process;
 #[path = "../../../crates/quorlock-cli/tests/cli/tls_proxy.rs"]
 pub(crate) mod tls_proxy;
+pub(crate) mod waiters;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -11,10 +11,9 @@ use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, PipeNet};
 use quorlock_testkit::scaled;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::support::embedded::{clients, handle, handle_with_retry};
+use crate::support::waiters::{queue_entries, queue_keys, spawn_waiter};
 use crate::support::{MS, pipes};
-use crate::waiting::notifications::{handle, handle_with_retry, spawn_waiter};
-use crate::waiting::progress::clients;
-use crate::waiting::queues::{queue_entries, queue_keys};
 
 /// The documented limit on how long dead waiters keep others from a free lock.
 const LONGEST_DELAY: Duration = Duration::from_secs(3);

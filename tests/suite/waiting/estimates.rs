@@ -8,9 +8,9 @@ use quorlock::Redlock;
 use quorlock_testkit::embedded::EmbeddedNode;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::support::embedded::{client, clients, cut};
+use crate::support::waiters::{home, rounds};
 use crate::support::{MAX_TTL, MS, pipes};
-use crate::waiting::notifications::rounds;
-use crate::waiting::progress::{client, clients, cut, home};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOLD: Duration = Duration::from_millis(150);

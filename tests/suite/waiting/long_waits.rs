@@ -6,9 +6,9 @@ use quorlock::{Error, Redlock, Retry};
 use quorlock_testkit::embedded::EmbeddedNode;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::support::embedded::{clients, commands, forbid, handle_with_retry};
+use crate::support::waiters::spawn_waiter;
 use crate::support::{MS, SOMEBODY, pipes};
-use crate::waiting::notifications::{commands, handle_with_retry, spawn_waiter};
-use crate::waiting::progress::{clients, forbid};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -4,62 +4,19 @@
 //! Most tests run in paused time. If a handover takes no time there, it was caused by a
 //! notification and not by polling.
 
-use crate::support::{BOUND, Events, MAX_TTL, MS, TTL, builder, cluster, eventually, pipes};
+use std::sync::Arc;
+use std::time::Duration;
+
 use futures::future::join_all;
 use quorlock::{Builder, Error, Event, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
 use quorlock_testkit::scaled;
 use quorlock_testkit::simulation::Dice;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The shortest and longest interval at which a waiter polls in case a notification was lost.
-pub(crate) const FALLBACK_POLL: [Duration; 2] =
-    [Duration::from_millis(500), Duration::from_secs(1)];
-
-/// Creates another handle for the same nodes. Its retry delay is one minute, so a test would notice
-/// if it relied on retries instead of notifications.
-pub(crate) fn handle(nodes: &[EmbeddedNode], net: &PipeNet) -> Redlock {
-    handle_with_retry(Retry::between(60_000 * MS, 60_000 * MS), nodes, net)
-}
-
-/// Creates another handle for the same nodes, with the given retry policy.
-pub(crate) fn handle_with_retry(retry: Retry, nodes: &[EmbeddedNode], net: &PipeNet) -> Redlock {
-    let urls: Vec<_> = nodes.iter().map(EmbeddedNode::url).collect();
-    let builder = Redlock::builder(urls).max_ttl(MAX_TTL).ttl(TTL).connector(Arc::new(net.clone()));
-    builder.retry(retry).build().expect("the settings should be valid")
-}
-
-/// Returns the total number of commands that the nodes have received.
-pub(crate) fn commands(nodes: &[EmbeddedNode]) -> u64 {
-    nodes.iter().map(EmbeddedNode::commands).sum()
-}
-
-/// Returns five nodes, a guard for the lock `r`, and a second handle that can wait for that lock.
-pub(crate) async fn contended_lock() -> (Vec<EmbeddedNode>, quorlock::Guard, Redlock) {
-    let (nodes, net, _) = pipes(5);
-    let guard = handle(&nodes, &net).lock("r").await.expect("the lock should be free");
-    let other = handle(&nodes, &net);
-    (nodes, guard, other)
-}
-
-/// Returns the highest number of attempts to acquire `r` that any one node has received.
-pub(crate) fn rounds(nodes: &[EmbeddedNode]) -> usize {
-    let is_attempt = |line: &&String| line.starts_with("SET r ");
-    nodes.iter().map(|node| node.log().iter().filter(is_attempt).count()).max().unwrap_or_default()
-}
-
-/// Spawns a task that waits for the lock `r`, and returns the time of acquisition and the guard.
-pub(crate) fn spawn_waiter(
-    redlock: &Redlock,
-) -> tokio::task::JoinHandle<(Instant, quorlock::Guard)> {
-    let redlock = redlock.clone();
-    tokio::spawn(async move {
-        let guard = redlock.lock("r").await.expect("the waiter should acquire the lock");
-        (Instant::now(), guard)
-    })
-}
+use crate::support::embedded::{commands, handle, handle_with_retry};
+use crate::support::waiters::{FALLBACK_POLL, contended_lock, spawn_waiter};
+use crate::support::{BOUND, Events, MAX_TTL, MS, TTL, builder, cluster, eventually, pipes};
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_sends_nothing_until_it_is_notified_and_then_acquires_immediately() {

@@ -10,10 +10,9 @@ use quorlock_testkit::scaled;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::support::embedded::{clients, handle, handle_with_retry};
+use crate::support::waiters::{FALLBACK_POLL, queue_entries, spawn_waiter};
 use crate::support::{MS, TTL, pipes};
-use crate::waiting::notifications::{FALLBACK_POLL, handle, handle_with_retry, spawn_waiter};
-use crate::waiting::progress::clients;
-use crate::waiting::queues::queue_entries;
 
 const HOLD: Duration = Duration::from_millis(50);
 

@@ -7,52 +7,16 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::join_all;
-use quorlock::{Redlock, Retry};
-use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
+use quorlock::Redlock;
+use quorlock_testkit::embedded::{EmbeddedNode, Reply};
 use quorlock_testkit::scaled;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::support::embedded::{client, clients, commands, cut, forbid};
+use crate::support::waiters::{Crowd, home, rounds, spawn_waiter};
 use crate::support::{MS, TTL, pipes};
-use crate::waiting::notifications::{commands, handle_with_retry, rounds, spawn_waiter};
-use crate::waiting::queues::{Crowd, queue_keys};
 
 const SECOND: Duration = Duration::from_secs(1);
-
-/// Returns a connected handle with its own network, on which every node is `round_trip` away.
-pub(crate) async fn client(nodes: &[EmbeddedNode], round_trip: Duration) -> (Redlock, PipeNet) {
-    let net = PipeNet::new(nodes.iter().cloned());
-    nodes.iter().for_each(|node| net.relay(&node.name()).slow(round_trip / 2));
-    let redlock = handle_with_retry(Retry::DEFAULT, nodes, &net);
-    redlock.connect().await.expect("the handle should be open");
-    (redlock, net)
-}
-
-pub(crate) async fn clients(
-    count: usize,
-    nodes: &[EmbeddedNode],
-    round_trip: Duration,
-) -> Vec<Redlock> {
-    let all = join_all((0..count).map(|_| client(nodes, round_trip))).await;
-    all.into_iter().map(|(redlock, _)| redlock).collect()
-}
-
-/// Returns the index of the home node of the queue for `r`, which must be free.
-pub(crate) async fn home(nodes: &[EmbeddedNode]) -> usize {
-    let (redlock, _) = client(nodes, Duration::ZERO).await;
-    let guard = redlock.lock("r").await.expect("the lock should be free");
-    let waiter = spawn_waiter(&redlock);
-    sleep(MS).await;
-    let home = nodes.chunks(1).position(|node| !queue_keys(node).is_empty());
-    waiter.abort();
-    drop(guard);
-    sleep(MS).await;
-    home.expect("one node should store the queue")
-}
-
-pub(crate) fn cut(net: &PipeNet, node: &EmbeddedNode) {
-    net.relay(&node.name()).refuse();
-    net.relay(&node.name()).reset();
-}
 
 /// One acquisition of `r`.
 struct Turn {
@@ -276,16 +240,6 @@ async fn g10_a_holder_that_switches_between_writing_and_reading_goes_to_the_back
         };
         tokio::select! { () = switching => {}, _ = writer => {} }
         assert_eq!(rounds.get(), u32::from(downgrades), "with writes of {write} ms");
-    }
-}
-
-/// Makes the nodes reject `command`, as if the user lacked the ACL permission.
-pub(crate) fn forbid(nodes: &[EmbeddedNode], command: &'static str) {
-    for node in nodes {
-        match command {
-            "tracking" => node.refuse_tracking(),
-            _ => node.override_reply(command, Reply::Error("NOPERM not allowed".to_owned())),
-        }
     }
 }
 

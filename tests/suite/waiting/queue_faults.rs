@@ -5,9 +5,9 @@ use std::time::Duration;
 use quorlock_testkit::embedded::EmbeddedNode;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::support::embedded::handle;
+use crate::support::waiters::{Crowd, FALLBACK_POLL, queue_entries, queue_keys};
 use crate::support::{MS, pipes};
-use crate::waiting::notifications::{FALLBACK_POLL, handle};
-use crate::waiting::queues::{Crowd, queue_entries, queue_keys};
 
 /// Lets ten handles wait, applies `fault` to the node that stores their queue, and releases the lock
 /// after `delay`. Returns the order of the handles, and how long it took to serve them.

@@ -1,17 +1,20 @@
 //! Tests what the wait queues cost, and that waiters leave nothing behind in them.
 
-use crate::support::{BOUND, MS, TTL, cluster, eventually, patient, pipes};
-use crate::waiting::notifications::{
-    FALLBACK_POLL, commands, contended_lock, handle, handle_with_retry, rounds, spawn_waiter,
-};
-use futures::future::join_all;
-use quorlock::{Error, Redlock, Retry};
-use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
-use quorlock_testkit::{Backend, USER, scaled, skip};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use futures::future::join_all;
+use quorlock::{Error, Retry};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::{Backend, USER, scaled, skip};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::support::embedded::{commands, handle, handle_with_retry};
+use crate::support::waiters::{
+    Crowd, FALLBACK_POLL, HOLD, contended_lock, queue_entries, queue_keys, rounds, spawn_waiter,
+};
+use crate::support::{BOUND, MS, TTL, cluster, eventually, patient, pipes};
 
 #[tokio::test(start_paused = true)]
 async fn waiters_on_one_handle_are_served_in_order_and_only_the_first_sends_requests() {
@@ -220,48 +223,6 @@ async fn a_queued_waiter_gives_up_if_only_a_minority_remains_and_it_shows_a_hold
     assert!(matches!(ended, Err(Error::NoQuorum { .. })), "{ended:?}");
 }
 
-const HOLD: Duration = Duration::from_millis(10);
-
-/// Handles that start waiting for the lock in order of their index, each in a separate task.
-pub(crate) struct Crowd {
-    handles: Vec<Redlock>,
-    tasks: Vec<JoinHandle<()>>,
-    /// The index of each handle that acquired the lock, and the time when it did.
-    turns: Arc<Mutex<Vec<(usize, Instant)>>>,
-}
-
-impl Crowd {
-    pub(crate) async fn wait(size: usize, nodes: &[EmbeddedNode], net: &PipeNet) -> Self {
-        let mut crowd = Self { handles: Vec::new(), tasks: Vec::new(), turns: Arc::default() };
-        for number in 0..size {
-            let (redlock, turns) = (handle(nodes, net), Arc::clone(&crowd.turns));
-            crowd.handles.push(redlock.clone());
-            crowd.tasks.push(tokio::spawn(async move {
-                let guard = redlock.lock("r").await.expect("the waiter should acquire the lock");
-                turns
-                    .lock()
-                    .expect("the mutex should not be poisoned")
-                    .push((number, Instant::now()));
-                sleep(HOLD).await;
-                guard.release().await.expect("all nodes should be healthy");
-            }));
-            sleep(MS).await;
-        }
-        crowd
-    }
-
-    /// Waits until every handle has held the lock. Returns their indices in order of acquisition,
-    /// and the longest time between two acquisitions.
-    pub(crate) async fn until_served(&mut self) -> (Vec<usize>, Duration) {
-        for task in join_all(self.tasks.drain(..)).await {
-            task.expect("the waiter should acquire the lock");
-        }
-        let turns = self.turns.lock().expect("the mutex should not be poisoned");
-        let pauses = turns.windows(2).map(|two| two[1].1 - two[0].1);
-        (turns.iter().map(|(number, _)| *number).collect(), pauses.max().unwrap_or_default())
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn the_cost_of_a_handover_does_not_grow_with_the_number_of_waiting_handles() {
     let mut costs = Vec::new();
@@ -313,21 +274,6 @@ async fn g4_a_call_dropped_while_joining_a_queue_leaves_no_entry() {
         let keys: Vec<_> = nodes.iter().flat_map(EmbeddedNode::keys).collect();
         assert!(keys.is_empty(), "dropped after {after}: {keys:?}");
     }
-}
-
-/// Returns the keys of all wait queues on all nodes.
-pub(crate) fn queue_keys(nodes: &[EmbeddedNode]) -> Vec<String> {
-    let keys = nodes.iter().flat_map(EmbeddedNode::keys);
-    keys.filter(|key| key.starts_with("quorlock:queue:")).collect()
-}
-
-/// Returns the number of entries in all wait queues on all nodes.
-pub(crate) fn queue_entries(nodes: &[EmbeddedNode]) -> i64 {
-    let of_node = |node: &EmbeddedNode| {
-        let queues = node.keys().into_iter().filter(|key| key.ends_with(":waiters"));
-        queues.filter_map(|key| node.run(&["ZCARD", &key]).int()).sum::<i64>()
-    };
-    nodes.iter().map(of_node).sum()
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,8 +8,8 @@ use quorlock::Redlock;
 use quorlock_testkit::embedded::Reply;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::support::embedded::clients;
 use crate::support::{MS, pipes};
-use crate::waiting::progress::clients;
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 

@@ -7,11 +7,11 @@ use quorlock::{Error, Event, Redlock, Retry};
 use quorlock_testkit::embedded::Reply;
 use tokio::time::sleep;
 
+use crate::support::waiters::queue_entries;
 use crate::support::{
     BOUND, Events, MINUTE, MS, SOMEBODY, TTL, assert_no_residue, cluster, connected, eventually,
     owners, patient, pipes,
 };
-use crate::waiting::queues::queue_entries;
 
 /// Awaits `work`, and returns the elapsed time on tokio's clock along with the output.
 async fn timed<T>(work: impl IntoFuture<Output = T>) -> (Duration, T) {
