@@ -4,13 +4,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use quorlock::{Error, LostReason, NodeErrorKind, Redlock};
-use quorlock_testkit::Cluster;
-use quorlock_testkit::scaled;
+use quorlock::{Error, LostReason, NodeError, NodeErrorKind, Redlock};
+use quorlock_testkit::embedded::{EmbeddedNode, Reply};
+use quorlock_testkit::{Cluster, scaled};
+use tokio::time::{Instant, sleep};
 
 use crate::support::{
-    BOUND, Events, MINUTE, TTL, assert_no_residue, builder_for, cluster, eventually, five_hosts,
-    gray_code, has, holders, node_name, occupy, owners, patient, pattern, pipes,
+    BOUND, Events, MINUTE, MS, TTL, assert_no_residue, builder_for, cluster, eventually,
+    five_hosts, gray_code, has, holders, node_name, occupy, owners, patient, pattern, pipes,
 };
 
 /// Returns five nodes, a handle for them, and the handle's events.
@@ -108,8 +109,8 @@ async fn g3_dead_nodes_add_no_latency() {
             if has(dead, index) { node.crash() } else { node.restart().unwrap() }
         }
         // Give the handle time to reconnect to every running node.
-        tokio::time::sleep(BOUND).await;
-        let start = tokio::time::Instant::now();
+        sleep(BOUND).await;
+        let start = Instant::now();
         match redlock.try_lock("resource").await {
             Ok(Some(guard)) => drop(guard.release().await.unwrap()),
             Err(Error::NoQuorum { .. }) => assert!(dead.count_ones() > 2, "{dead:05b}"),
@@ -128,7 +129,7 @@ async fn g8_no_quorum_reports_exactly_the_dead_nodes_as_down() {
         for (index, node) in nodes.iter().enumerate() {
             if has(dead, index) { node.crash() } else { node.restart().unwrap() }
         }
-        tokio::time::sleep(BOUND).await;
+        sleep(BOUND).await;
         let Err(Error::NoQuorum { failures, .. }) = redlock.try_lock("resource").await else {
             panic!("{dead:05b}: expected `NoQuorum`");
         };
@@ -274,4 +275,39 @@ async fn the_prefix_is_part_of_the_key() {
     assert!(plain.try_lock("invoice:42").await.unwrap().is_some());
     guard.release().await.unwrap();
     assert!(plain.try_lock("shop/invoice:42").await.unwrap().is_some());
+}
+
+/// To the client, this looks like competitors that always withdraw before it can see them.
+#[tokio::test(start_paused = true)]
+async fn try_lock_gives_up_on_a_split_vote_that_never_resolves() {
+    let (nodes, _net, builder) = pipes(3);
+    let redlock = builder.build().unwrap();
+    redlock.connect().await.unwrap();
+    for node in &nodes {
+        node.override_reply("set", Reply::Nil);
+        node.slow(50 * MS);
+    }
+    let start = Instant::now();
+    let error = redlock.try_lock("a").await.unwrap_err();
+    let Error::NoQuorum { failures, .. } = &error else { panic!("{error:?}") };
+    let kinds: Vec<_> = failures.iter().map(NodeError::kind).collect();
+    assert_eq!(kinds, [NodeErrorKind::HeldByAnother; 3]);
+    assert!(error.to_string().contains("held by another client"), "{error}");
+    assert_eq!(start.elapsed().as_secs(), 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_is_not_repeated_while_a_majority_stays_down_or_in_quarantine() {
+    for fault in [EmbeddedNode::crash, EmbeddedNode::wipe] {
+        let (nodes, _net, builder) = pipes(3);
+        let redlock = builder.build().unwrap();
+        redlock.connect().await.unwrap();
+        nodes[1..].iter().for_each(fault);
+        sleep(TTL).await;
+        redlock.try_lock("a").await.unwrap_err();
+        sleep(TTL).await;
+        let attempts =
+            nodes[0].log().iter().filter(|command| command.starts_with("SET a ")).count();
+        assert!(attempts <= 1, "{attempts}");
+    }
 }

@@ -4,14 +4,17 @@
 //! because waiting would never help. A key with an expiry is treated as another
 //! client's lock.
 
+use std::time::Duration;
+
 use futures::future::join_all;
 use quorlock::{Error, Event, NodeErrorKind, Redlock, Resources};
 use quorlock_testkit::Cluster;
+use quorlock_testkit::embedded::Reply;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    BOUND, Events, MINUTE, MS, TTL, cluster, connected, eventually, has, holders, node_name,
-    patient, pipes, proxied,
+    BOUND, Events, MINUTE, MS, SOMEBODY, TTL, cluster, connected, eventually, has, holders,
+    node_name, patient, pipes, proxied,
 };
 
 /// Nodes 0, 1, and 2.
@@ -200,4 +203,24 @@ async fn g7_queued_calls_report_a_key_without_an_expiry_concurrently() {
     for outcome in timeout(5_000 * MS, join_all(calls)).await.unwrap() {
         assert!(matches!(outcome, Ok(Err(Error::ForeignKey { .. }))), "{outcome:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_without_an_expiry_is_reported_to_readers_and_to_callers_that_do_not_wait() {
+    let (nodes, _net, builder) = pipes(3);
+    let redlock = builder.build().unwrap();
+    for node in &nodes {
+        node.run(&["SET", "a", SOMEBODY]);
+        node.slow(5 * MS);
+    }
+    let errors = [
+        redlock.try_read("a").await.unwrap_err(),
+        redlock.read("a").wait_for(MINUTE).await.unwrap_err(),
+        redlock.read("a").wait_for(Duration::ZERO).await.unwrap_err(),
+        redlock.lock("a").wait_for(Duration::ZERO).await.unwrap_err(),
+    ];
+    for error in errors {
+        assert!(matches!(error, Error::ForeignKey { .. }), "{error:?}");
+    }
+    assert!(nodes.iter().all(|node| node.run(&["GET", "a"]) == Reply::Bulk(SOMEBODY.into())));
 }

@@ -4,10 +4,12 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 use quorlock::{Error, NodeError, NodeErrorKind, Redlock};
+use quorlock_testkit::embedded::{EmbeddedNode, Reply};
 use tokio::time::sleep;
 
-use crate::support::embedded::{client, handle};
+use crate::support::embedded::{bootstrap_failure, client, handle, unused_node};
 use crate::support::{BOUND, MINUTE, TTL, builder_for, new_nodes, pipes};
 
 #[tokio::test]
@@ -79,4 +81,25 @@ async fn g1_a_client_that_saw_a_node_lose_its_data_cannot_bootstrap_it() {
     nodes[0].bounce().unwrap();
     sleep(TTL).await;
     assert!(matches!(redlock.bootstrap().await, Err(Error::NotNew { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn bootstrap_leaves_a_membership_record_with_other_nodes_unchanged() {
+    let (node, builder) = unused_node();
+    EmbeddedNode::bootstrap(&[node.clone(), EmbeddedNode::pipe("other")], MINUTE);
+    let record = || node.run(&["GET", MEMBERSHIP_KEY_PREFIX]);
+    let before = record();
+    assert!(matches!(before, Reply::Bulk(_)), "{before:?}");
+    let failure = bootstrap_failure(&builder.build().unwrap()).await;
+    assert_eq!(failure.kind(), NodeErrorKind::ConfigMismatch, "{failure}");
+    assert!(failure.to_string().contains("other:6379"), "{failure}");
+    assert_eq!(record(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bootstrap_reports_a_node_that_is_down() {
+    let (node, builder) = unused_node();
+    node.crash();
+    let failure = bootstrap_failure(&builder.build().unwrap()).await;
+    assert!(failure.to_string().contains("refused"), "{failure}");
 }

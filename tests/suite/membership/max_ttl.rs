@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 use quorlock::{Builder, Error, Event, NodeErrorKind, NodeStatus, Redlock};
+use quorlock_testkit::command_proxy::{Action, intercept};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::sleep;
@@ -229,4 +230,29 @@ async fn a_client_that_may_not_change_max_ttl_does_not_claim_that_other_clients_
     let redlock = rollout.builder(NEW).refuse_other_max_ttl().build().unwrap();
     let error = redlock.try_lock("a").await.unwrap_err();
     assert!(is_mismatch(&redlock) && !error.to_string().contains("CLIENT LIST"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_temporary_refusal_during_a_change_of_max_ttl_is_worth_retrying() {
+    for command in ["CLIENT LIST", "INFO clients"] {
+        let (_nodes, net, builder) = pipes(1);
+        let rule = move |words: &[String]| match &*words.join(" ") {
+            line if line == command => Action::reject("BUSY Redis is busy running a script"),
+            "CLIENT LIST" | "INFO clients" => Action::reject("NOPERM denied"),
+            _ => Action::Forward,
+        };
+        let redlock = builder.max_ttl(MINUTE).connector(intercept(&net, rule)).build().unwrap();
+        let error = redlock.try_lock("a").await.unwrap_err();
+        assert!(error.is_worth_retrying(), "{command}: {error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_adopts_max_ttl_does_not_mistake_a_busy_server_for_a_mismatch() {
+    let (_nodes, net, builder) = pipes(1);
+    let busy = Action::reject("BUSY running a script")
+        .when(|words| words == ["GET", MEMBERSHIP_KEY_PREFIX]);
+    let builder = builder.max_ttl(MINUTE).adopt_max_ttl().connector(intercept(&net, busy));
+    let error = builder.build().unwrap().try_lock("a").await.unwrap_err();
+    assert!(error.is_worth_retrying(), "{error}");
 }

@@ -3,10 +3,12 @@
 
 mod bootstrap;
 mod max_ttl;
+mod node_checks;
 mod node_lists;
 mod node_status;
 mod other_databases;
 mod quarantine;
 mod replaced_servers;
+mod unused_servers;
 mod unusual_servers;
 mod waivers;

@@ -8,13 +8,16 @@ use std::time::Duration;
 
 use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 use quorlock::{Builder, Error, Event, NodeErrorKind, NodeStatus, Redlock};
+use quorlock_testkit::command_proxy::{Action, intercept};
 use quorlock_testkit::embedded::{EmbeddedNode, Mode, PipeNet, Role};
 use quorlock_testkit::skip;
+use tokio::time::sleep;
 
+use crate::support::embedded::unused_node;
 use crate::support::intermediaries::Forwarder;
 use crate::support::{
-    Events, MAX_TTL, MINUTE, TTL, builder_for, cluster, eventually, node_name, patient, pipes,
-    plaintext_cluster,
+    Events, MAX_TTL, MINUTE, MS, TTL, builder_for, cluster, connected, eventually, node_name,
+    patient, pipes, plaintext_cluster,
 };
 
 /// Returns the status of the last node.
@@ -176,9 +179,9 @@ async fn a_node_that_stops_evicting_is_reported_within_a_minute() {
     let evicts = || reported(|event| matches!(event, Event::NodeMayEvict { .. }));
     let keeps = || reported(|event| matches!(event, Event::NodeKeepsLocks { .. }));
     eventually("the policy is reported", async || evicts() == 1).await;
-    tokio::time::sleep(MINUTE).await;
+    sleep(MINUTE).await;
     nodes[2].set_eviction_policy("noeviction");
-    tokio::time::sleep(MINUTE).await;
+    sleep(MINUTE).await;
     assert_eq!((evicts(), keeps()), (1, 1));
 }
 
@@ -297,9 +300,9 @@ async fn a_new_max_ttl_takes_effect_after_the_locks_of_the_old_clients_expire() 
         error.to_string().contains("its previous clients used a `max_ttl` of 3600s"),
         "{error}"
     );
-    tokio::time::sleep(*ends_in - TTL).await;
+    sleep(*ends_in - TTL).await;
     assert!(first.try_lock("b").await.is_err() && second.try_lock("b").await.is_err());
-    tokio::time::sleep(2 * TTL).await;
+    sleep(2 * TTL).await;
     for redlock in [first, second] {
         drop(redlock.lock("a").await.expect("the old lock should have expired"));
     }
@@ -317,7 +320,7 @@ async fn g1_an_old_client_that_returns_cancels_the_change_of_max_ttl() {
         refusal_message(&new).await.contains("quarantine")
     })
     .await;
-    tokio::time::sleep(MAX_TTL / 2).await;
+    sleep(MAX_TTL / 2).await;
     let old = with_max_ttl(&nodes, &net, MAX_TTL);
     drop(old.lock("a").await.expect("the nodes should still vote for the old client"));
     eventually("the conflict is detected", async || {
@@ -325,6 +328,64 @@ async fn g1_an_old_client_that_returns_cancels_the_change_of_max_ttl() {
     })
     .await;
     drop(new);
-    tokio::time::sleep(2 * MAX_TTL).await;
+    sleep(2 * MAX_TTL).await;
     drop(old.try_lock("a").await.unwrap().expect("the old record should be intact"));
+}
+
+/// After a failover, the address of the node may lead to the new primary.
+#[tokio::test(start_paused = true)]
+async fn a_client_without_quarantine_reconnects_to_a_node_that_has_become_a_replica() {
+    let (node, builder) = unused_node();
+    let redlock = builder.without_quarantine().build().unwrap();
+    redlock.connect().await.unwrap();
+    node.set_role(Role::Replica);
+    redlock.try_lock("a").await.unwrap_err();
+    let accepted = node.accepted();
+    node.set_role(Role::Master);
+    sleep(MINUTE).await;
+    assert_eq!(node.accepted(), accepted + 1);
+    assert!(redlock.try_lock("a").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_only_node_is_not_reconnected_for_every_attempt() {
+    let (node, builder) = unused_node();
+    node.set_role(Role::Replica);
+    let redlock = builder.without_quarantine().build().unwrap();
+    for _ in 0..9 {
+        redlock.try_lock("a").await.unwrap_err();
+        sleep(100 * MS).await;
+    }
+    assert_eq!(node.accepted(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_connection_to_a_demoted_server_closes_as_soon_as_its_replies_have_arrived() {
+    let (nodes, net, builder) = pipes(1);
+    let rule = Action::Delay(20 * MS).when(|words| words[0].starts_with("EVAL"));
+    let (redlock, _) = connected(builder.connector(intercept(&net, rule)), 1).await;
+    let guard = redlock.lock("a").await.unwrap();
+    sleep(100 * MS).await;
+    let connection_id = || {
+        let list = nodes[0].run(&["CLIENT", "LIST"]);
+        let line = list.text()?.lines().find(|line| line.contains("name=quorlock"))?;
+        line.split(' ').next().map(str::to_owned)
+    };
+    let first = connection_id().unwrap();
+    nodes[0].run(&["DEL", MEMBERSHIP_KEY_PREFIX]);
+    nodes[0].set_role(Role::Replica);
+    sleep(10 * MS).await;
+    let error = guard.extend().await.unwrap_err();
+    assert!(error.to_string().contains("READONLY"), "{error}");
+    sleep(10 * MS).await;
+    assert_ne!(connection_id(), Some(first));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_eviction_policy_without_a_memory_limit_is_accepted() {
+    let (nodes, _net, builder) = pipes(1);
+    nodes[0].set_eviction_policy("allkeys-lru");
+    assert!(
+        builder.refuse_evicting_nodes().build().unwrap().try_lock("a").await.unwrap().is_some()
+    );
 }

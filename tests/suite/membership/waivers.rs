@@ -7,7 +7,7 @@ use quorlock::{Builder, Error, Event, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply, Role};
 use tokio::time::{Instant, sleep};
 
-use crate::support::{Events, MINUTE, MS};
+use crate::support::{Events, MAX_TTL, MINUTE, MS, pipes};
 
 const SECOND: Duration = Duration::from_secs(1);
 const OFF: &str = "?quarantine=off";
@@ -180,4 +180,17 @@ async fn g1_a_key_that_was_set_late_is_judged_by_the_tracked_record_without_anot
         let status = redlock.nodes().remove(2).1;
         assert!(status.to_string().starts_with("voting"), "{status}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_waives_the_quarantine_does_not_keep_reading_an_evictable_record() {
+    let (nodes, net, _) = pipes(1);
+    nodes[0].set_max_memory(1 << 30);
+    nodes[0].set_eviction_policy("allkeys-lru");
+    let builder = Redlock::builder([nodes[0].url() + "?quarantine=off"]).max_ttl(MAX_TTL);
+    let redlock = builder.connector(Arc::new(net)).build().unwrap();
+    redlock.connect().await.unwrap();
+    let before = nodes[0].commands();
+    sleep(5_000 * MS).await;
+    assert_eq!(nodes[0].commands(), before);
 }

@@ -1,12 +1,22 @@
-//! Tests releasing a lock against scripted nodes.
+//! Tests releasing, sharing and transferring a lock against scripted nodes.
 
 use std::time::Duration;
 
 use super::*;
 use crate::lock::scripted::{acquire, after, lock_value, nodes, spec};
 use crate::quorum::message::Reply;
+use crate::quorum::validity::Validity;
 use crate::runtime::Entropy;
 use crate::runtime::clock::{Clock, SystemClock};
+
+pub(crate) async fn held(
+    nodes: &Arc<Nodes>,
+    spec: LockSpec,
+    max_hold: Option<Duration>,
+) -> HeldLock {
+    let won = acquire(nodes, &spec, lock_value(), SystemClock.now()).await.unwrap();
+    HeldLock::new(nodes, spec, won, max_hold, &Arc::new(Entropy::seeded(1)))
+}
 
 #[tokio::test(start_paused = true)]
 async fn a_release_returns_when_a_quorum_has_replied_and_reports_each_node() {
@@ -95,4 +105,37 @@ async fn a_release_during_hold_at_least_leaves_the_keys_to_expire() {
     let asked = scripted[0].asked();
     let releases: Vec<_> = asked.iter().filter(released).collect();
     assert_eq!(releases, [&Verb::Expire { within_ms }, &Verb::Release, &Verb::Release]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g4_a_queued_request_may_not_set_the_keys_after_a_transfer() {
+    let (nodes, scripted) = nodes(1);
+    drop(held(&nodes, spec(), None).await.transfer().unwrap());
+    assert!(scripted[0].last().unwrap().lock_value.is_retired());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g4_the_release_of_a_downgraded_lock_covers_the_longest_ttl_of_its_keys() {
+    let (nodes, scripted) = nodes(1);
+    let writing = held(&nodes, spec(), None).await;
+    writing.extend(Validity::new(Duration::from_secs(9), 0.01).unwrap()).await.unwrap();
+    drop(writing.downgrade().unwrap().release());
+    assert_eq!(scripted[0].last().unwrap().ttl, Duration::from_secs(9));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_task_that_awaited_a_shared_lock_can_join_it_only_until_the_last_guard_leaves() {
+    let held = held(&nodes(1).0, spec(), None).await;
+    for _ in 0..2 {
+        assert!(held.join(Joining::Awaited));
+        assert!(!held.leave());
+    }
+    assert!(held.leave());
+    assert!(!held.join(Joining::Awaited));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_without_hold_at_least_has_no_time_at_which_it_becomes_free() {
+    let lease = held(&nodes(1).0, spec(), None).await.transfer().unwrap();
+    assert_eq!((lease.free_in, lease.free_at), (None, None));
 }

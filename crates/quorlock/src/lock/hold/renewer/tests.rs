@@ -8,7 +8,8 @@ use futures::future::BoxFuture;
 use tokio::time::sleep;
 
 use crate::error::{LostReason, NodeErrorKind};
-use crate::lock::hold::{Acquired, Joining};
+use crate::lock::hold::Acquired;
+use crate::lock::hold::tests::held;
 use crate::lock::scripted::{KEPT, Scripted, acquire, after, lock_value, nodes, spec, timed};
 use crate::observe::{Event, EventSink, Observer};
 use crate::quorum::Nodes;
@@ -50,15 +51,6 @@ fn kept(nodes: &Nodes, held: HeldLock, auto_renew: AutoRenew) -> Holding {
         kept: renewer.register(Arc::new(held), auto_renew, SystemClock.now()),
         _renewer: renewer,
     }
-}
-
-pub(crate) async fn held(
-    nodes: &Arc<Nodes>,
-    spec: LockSpec,
-    max_hold: Option<Duration>,
-) -> HeldLock {
-    let won = acquire(nodes, &spec, lock_value(), SystemClock.now()).await.unwrap();
-    HeldLock::new(nodes, spec, won, max_hold, &Arc::new(Entropy::seeded(1)))
 }
 
 async fn hold(nodes: &Arc<Nodes>, max_hold: Option<Duration>, auto_renew: AutoRenew) -> Holding {
@@ -576,33 +568,6 @@ async fn g7_an_idle_renewal_task_exits_when_its_handle_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g4_a_queued_request_may_not_set_the_keys_after_a_transfer() {
-    let (nodes, scripted) = nodes(1);
-    drop(held(&nodes, spec(), None).await.transfer().unwrap());
-    assert!(scripted[0].last().unwrap().lock_value.is_retired());
-}
-
-#[tokio::test(start_paused = true)]
-async fn g4_the_release_of_a_downgraded_lock_covers_the_longest_ttl_of_its_keys() {
-    let (nodes, scripted) = nodes(1);
-    let writing = held(&nodes, spec(), None).await;
-    writing.extend(Validity::new(9_000 * MS, 0.01).unwrap()).await.unwrap();
-    drop(writing.downgrade().unwrap().release());
-    assert_eq!(scripted[0].last().unwrap().ttl, 9_000 * MS);
-}
-
-#[tokio::test(start_paused = true)]
-async fn g1_a_task_that_awaited_a_shared_lock_can_join_it_only_until_the_last_guard_leaves() {
-    let held = held(&nodes(1).0, spec(), None).await;
-    for _ in 0..2 {
-        assert!(held.join(Joining::Awaited));
-        assert!(!held.leave());
-    }
-    assert!(held.leave());
-    assert!(!held.join(Joining::Awaited));
-}
-
-#[tokio::test(start_paused = true)]
 async fn g8_a_renewal_that_is_still_waiting_for_replies_is_not_reported_as_unsent() {
     let (nodes, scripted) = nodes(1);
     silence(&scripted);
@@ -678,12 +643,6 @@ async fn g8_a_timeout_is_not_blamed_on_a_connection_task_that_does_not_exist() {
     let held = hold(&nodes, None, AutoRenew::On).await;
     held.life.ended().await;
     assert!(matches!(held.life.lost_error(), Error::Lost { is_renewal_unsent: false, .. }));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_lease_without_hold_at_least_has_no_time_at_which_it_becomes_free() {
-    let lease = held(&nodes(1).0, spec(), None).await.transfer().unwrap();
-    assert_eq!((lease.free_in, lease.free_at), (None, None));
 }
 
 #[tokio::test(start_paused = true)]
