@@ -240,7 +240,7 @@ impl RenewalQueue {
     }
 
     /// Makes every automatically renewed lock due immediately.
-    pub(crate) fn extend_all(&self, now: Instant) {
+    pub(crate) fn renew_all(&self, now: Instant) {
         let mut entries = lock(&self.entries);
         for ((moment, _), mut entry) in std::mem::take(&mut entries.by_position) {
             match &mut entry.extend_at {
