@@ -17,6 +17,8 @@ use crate::environment::{cli, isolated};
 
 /// The timeout for every wait. No process in these tests should run this long.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// A request timeout that a busy host can meet. The CLI caps it at a third of the TTL.
+const GENEROUS_TIME_LIMIT: &str = "10s";
 /// The default value of `max_ttl`.
 const MAX_TTL: Duration = Duration::from_secs(60);
 
@@ -34,22 +36,32 @@ pub(crate) struct Nodes {
     cluster: Cluster,
     /// The runtime that serves embedded nodes while a test is blocked on a process.
     runtime: Runtime,
+    /// The CLI's request timeout, or `None` for its default.
+    time_limit: Option<&'static str>,
 }
 
 impl Nodes {
-    /// Starts dedicated nodes for a test that injects faults.
+    /// Starts five dedicated nodes for a test that freezes some, and so waits for the default
+    /// request timeout.
     pub(crate) fn start() -> Self {
-        Self::with(5, "")
+        Self::with(5, "").with_default_timeout()
     }
 
-    /// Starts `count` dedicated nodes, and bootstraps them for `prefix`.
+    /// Starts `count` dedicated nodes, and bootstraps them for `prefix`. The CLI gets a generous
+    /// request timeout.
     pub(crate) fn with(count: usize, prefix: &str) -> Self {
         Self::of(Cluster::builder(count), prefix)
     }
 
-    /// Starts three dedicated nodes whose round trip can be changed.
+    /// Starts three dedicated nodes whose round trip can be changed. The CLI keeps its default
+    /// request timeout.
     pub(crate) fn proxied() -> Self {
-        Self::of(Cluster::builder(3).proxied(), "")
+        Self::of(Cluster::builder(3).proxied(), "").with_default_timeout()
+    }
+
+    /// Leaves the request timeout unset, for a test that is about timing.
+    pub(crate) fn with_default_timeout(self) -> Self {
+        Self { time_limit: None, ..self }
     }
 
     pub(crate) fn set_round_trip(&self, round_trip: Duration) {
@@ -66,13 +78,13 @@ impl Nodes {
             cluster.bootstrap(prefix, MAX_TTL).await.unwrap();
             cluster
         });
-        Self { cluster, runtime }
+        Self { cluster, runtime, time_limit: Some(GENEROUS_TIME_LIMIT) }
     }
 
     /// Returns the nodes shared by all tests that inject no faults. Each test must use its own lock
     /// names.
     pub(crate) fn shared() -> &'static Self {
-        static SHARED: LazyLock<Nodes> = LazyLock::new(Nodes::start);
+        static SHARED: LazyLock<Nodes> = LazyLock::new(|| Nodes::with(5, ""));
         &SHARED
     }
 
@@ -84,6 +96,15 @@ impl Nodes {
     /// Returns the value for `QUORLOCK_NODES`.
     pub(crate) fn urls(&self) -> String {
         self.cluster.urls().join(",")
+    }
+
+    /// Returns the environment variables with which the CLI uses these nodes.
+    pub(crate) fn settings(&self) -> Vec<(&'static str, String)> {
+        let mut settings = vec![("QUORLOCK_NODES", self.urls())];
+        if let Some(limit) = self.time_limit {
+            settings.push(("QUORLOCK_TIME_LIMIT", limit.to_owned()));
+        }
+        settings
     }
 
     /// Returns the address of the first node.
@@ -126,7 +147,7 @@ impl Nodes {
     /// Returns a command that runs `quorlock ARGS` without standard input.
     pub(crate) fn quorlock<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Command {
         let mut command = cli();
-        command.args(args).env("QUORLOCK_NODES", self.urls()).stdin(Stdio::null());
+        command.args(args).envs(self.settings()).stdin(Stdio::null());
         command
     }
 
@@ -140,7 +161,7 @@ impl Nodes {
     pub(crate) fn shell(&self, script: &str) -> Command {
         let mut command = isolated("sh");
         command.args(["-c", script]).env("QUORLOCK", env!("CARGO_BIN_EXE_quorlock"));
-        command.env("QUORLOCK_NODES", self.urls());
+        command.envs(self.settings());
         command
     }
 

@@ -107,7 +107,7 @@ fn the_time_zone_comes_from_the_option_the_expression_or_cron_tz() {
 
 #[test]
 fn a_clock_that_most_nodes_contradict_chooses_no_run() {
-    let (nodes, zone) = (Nodes::start(), zone_with(3, from_now(0)));
+    let (nodes, zone) = (Nodes::with(5, ""), zone_with(3, from_now(0)));
     if !nodes.are_embedded() {
         skip("this test sets the clocks of embedded nodes");
         return;

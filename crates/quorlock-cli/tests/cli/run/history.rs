@@ -205,7 +205,7 @@ fn the_history_survives_a_minority_and_is_unknown_without_a_quorum() {
 
 #[test]
 fn damaged_data_is_reported_and_hides_no_other_job() {
-    let nodes = Nodes::start();
+    let nodes = Nodes::with(5, "");
     quorlock(&nodes, "run healthy -- true");
     nodes.add_history("garbage", &["hunter2".to_owned(), hourly_entry(0)]);
     nodes.add_history("nowhere", &[hourly_entry(0).replace("UTC", "Mars/Olympus")]);
@@ -252,7 +252,7 @@ fn names_and_labels_stay_text() {
 
 #[test]
 fn locks_lists_only_what_quorlock_clients_hold() {
-    let nodes = Nodes::start();
+    let nodes = Nodes::with(5, "");
     nodes.send_to_first(5, &["SET", "session:hunter2", "secret", "PX", "50000"]);
     let mut run = nodes.script("--at-most 3 100%ü", "echo $QUORLOCK_NAME; exec sleep 30");
     let run = Started::new(run.env("QUORLOCK_LABEL", "web-1").stderr(Stdio::null()));

@@ -90,7 +90,7 @@ fn zone_near_the_end_of_the_wait() -> String {
 
 #[test]
 fn an_outage_until_the_next_run_is_not_reported_as_a_busy_lock() {
-    let nodes = Nodes::with(1, "");
+    let nodes = Nodes::with(1, "").with_default_timeout();
     for is_quarantined in [false, true] {
         nodes.freeze_only(if is_quarantined { &[] } else { &[0] });
         if is_quarantined {
