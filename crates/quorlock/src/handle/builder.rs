@@ -257,9 +257,10 @@ impl Builder {
     /// Sets the default maximum time for which a lock can be held, including all renewals.
     ///
     /// When the time is up, the lock is lost. This keeps work that hangs from holding a lock
-    /// forever. A request can override the limit with its own
-    /// [`max_hold`](crate::LockRequest::max_hold), and a [resumed](Redlock::resume_lease) lock
-    /// keeps the limit that it was acquired with.
+    /// forever. Other clients wait until the guard is dropped, or for up to one more TTL.
+    ///
+    /// A request can override the limit with its own [`max_hold`](crate::LockRequest::max_hold),
+    /// and a [resumed](Redlock::resume_lease) lock keeps the limit that it was acquired with.
     ///
     /// Defaults to no limit. Values below 1 ms are rejected.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {

@@ -159,12 +159,12 @@ pub(crate) struct Running {
 
 impl Running {
     /// Runs `work` until it completes or the lock is lost.
-    pub(crate) async fn work<F: Future>(
+    pub(crate) async fn work<F: Future + Unpin>(
         &mut self,
         guard: &Guard,
         work: F,
     ) -> Result<F::Output, Error> {
-        guard.run(work).await.inspect_err(|error| self.report_loss(error))
+        guard.run_boxed(work).await.inspect_err(|error| self.report_loss(error))
     }
 
     /// Writes a completion record if the job succeeded, and then releases the lock.

@@ -5,5 +5,6 @@ mod deprecated;
 mod manual;
 #[cfg(feature = "schedule")]
 mod schedule;
+mod work;
 // This is a link to a file of the test kit, on which the library cannot depend.
 pub mod scale;

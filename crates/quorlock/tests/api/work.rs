@@ -1,0 +1,155 @@
+//! Tests how the methods that take work store it and drop it.
+
+use std::future::pending;
+use std::hint::black_box;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorlock::{Error, Event, InMemory, Observer, Redlock};
+use tokio::time::timeout;
+
+/// Much more than the state of any method, so that a future's size shows the number of copies.
+const WORK_SIZE: usize = 16 * 1024;
+
+async fn large_work() -> Result<(), Error> {
+    let buffer = [0_u8; WORK_SIZE];
+    tokio::task::yield_now().await;
+    black_box(&buffer);
+    Ok(())
+}
+
+/// Returns a closure that is as large as the future that it creates.
+fn large_closure<T, F>(work: fn() -> F) -> impl Fn(T) -> F + Clone {
+    let buffer = [0_u8; WORK_SIZE];
+    move |_| {
+        black_box(&buffer);
+        work()
+    }
+}
+
+/// Returns the size of a future without creating it, which would fill the test's stack.
+fn size_of_output<F: Future>(_: impl FnOnce() -> F) -> usize {
+    size_of::<F>()
+}
+
+macro_rules! assert_stored_once {
+    ($($call:expr),* $(,)?) => {
+        let copies = [$((stringify!($call), size_of_output(|| $call) / WORK_SIZE)),*];
+        let repeated: Vec<_> = copies.iter().filter(|(_, count)| *count > 1).collect();
+        assert!(repeated.is_empty(), "{repeated:?}");
+    };
+}
+
+#[tokio::test]
+#[expect(deprecated, reason = "`run_once` takes work too")]
+async fn work_is_stored_once() -> Result<(), Error> {
+    let redlock = Redlock::in_memory();
+    let guard = redlock.lock("guard").await?;
+    let fenced = redlock.lock("fenced").fenced().await?;
+    let reader = redlock.read("reader").await?;
+    assert_stored_once!(
+        guard.run(large_work()),
+        fenced.run(large_work()),
+        reader.run(large_work()),
+        redlock.lock("a").run(large_work()),
+        redlock.try_lock("a").run(large_work()),
+        redlock.read("a").run(large_work()),
+        redlock.try_read("a").run(large_work()),
+        redlock.lock("a").run(redlock.lock("b").run(large_work())),
+        redlock.lock("a").run_job("1", large_work()),
+        redlock.lock("a").run_once("1", large_work()),
+        redlock.try_lock("a").run_job("1", large_work()),
+        redlock.lock("a").fenced().run(large_closure(large_work)),
+        redlock.try_lock("a").fenced().run(large_closure(large_work)),
+        redlock.lock("a").fenced().run_job("1", large_closure(large_work)),
+        redlock.lock("a").fenced().run_once("1", large_closure(large_work)),
+        redlock.try_lock("a").fenced().run_job("1", large_closure(large_work)),
+        redlock.lead("a", |_| large_work()),
+        redlock.lead_with_state("a", async |_| large_work().await),
+    );
+    Ok(())
+}
+
+#[cfg(feature = "schedule")]
+#[tokio::test(start_paused = true)]
+async fn scheduled_work_is_stored_once() -> Result<(), Error> {
+    let redlock = Redlock::in_memory();
+    let mut stepped = redlock.lock("a").schedule("* * * * *")?;
+    let attempt = stepped.next().await?;
+    let job = redlock.lock("b").schedule("* * * * *")?;
+    assert_stored_once!(
+        attempt.run(large_work()),
+        job.run_until(pending::<()>(), large_closure(large_work), drop),
+    );
+    Ok(())
+}
+
+/// Records when work is dropped and when a lock is released.
+#[derive(Default)]
+struct Log(Mutex<Vec<&'static str>>);
+
+impl Log {
+    fn push(&self, entry: &'static str) {
+        self.0.lock().expect("no thread has panicked").push(entry);
+    }
+
+    async fn endless_work(&self) -> Result<(), Error> {
+        let _running = Running(self);
+        pending().await
+    }
+
+    /// Cancels `call` while its work is running, and checks what follows.
+    async fn check_cancellation(&self, method: &str, call: impl Future) {
+        assert!(timeout(Duration::from_secs(5), call).await.is_err(), "{method}");
+        let entries = std::mem::take(&mut *self.0.lock().expect("no thread has panicked"));
+        assert_eq!(entries, ["dropped", "released"], "{method}");
+    }
+}
+
+impl Observer for Log {
+    fn observe(&self, event: &Event) {
+        if matches!(event, Event::Released { .. }) {
+            self.push("released");
+        }
+    }
+}
+
+struct Running<'a>(&'a Log);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.push("dropped");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn canceled_work_is_dropped_before_its_lock_is_released() -> Result<(), Error> {
+    let log = Arc::new(Log::default());
+    let memory = InMemory::new();
+    let redlock = memory.builder().observer(Arc::clone(&log)).build()?;
+    let work = || log.endless_work();
+    macro_rules! check {
+        ($call:expr) => {
+            log.check_cancellation(stringify!($call), $call).await
+        };
+    }
+    check!(redlock.lock("a").run(work()));
+    check!(redlock.try_lock("b").run(work()));
+    check!(redlock.read("c").run(work()));
+    check!(redlock.try_read("d").run(work()));
+    check!(redlock.lock("e").fenced().run(|_| work()));
+    check!(redlock.try_lock("f").fenced().run(|_| work()));
+    check!(redlock.lock("g").run_job("1", work()));
+    check!(redlock.try_lock("h").run_job("1", work()));
+    check!(redlock.lock("i").fenced().run_job("1", |_| work()));
+    check!(redlock.lead("j", |_| work()));
+    check!(redlock.lead_with_state("k", async |_| work().await));
+    #[cfg(feature = "schedule")]
+    {
+        memory.set_wall_clock(std::time::UNIX_EPOCH + Duration::from_secs(1_800_000_001));
+        let job = |name| redlock.lock(name).schedule("0 * * * *");
+        check!(job("l")?.next().await?.run(work()));
+        check!(job("m")?.run_until(pending::<()>(), |_| work(), drop));
+    }
+    Ok(())
+}
