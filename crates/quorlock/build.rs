@@ -1,7 +1,7 @@
 //! Copies the manual to `OUT_DIR` for rustdoc, which cannot follow links between Markdown files.
 //!
 //! In the copies, such a link leads to the module in `lib.rs` that renders its target. The compiled
-//! library does not depend on this script's output.
+//! library does not depend on this script's output, so a missing file causes at most a warning.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -10,24 +10,39 @@ use std::{env, fs, io};
 /// for Windows checks it out as a plain file.
 const MANUAL: [&str; 2] = ["docs", "../../docs"];
 
-fn main() -> io::Result<()> {
+fn main() {
     println!("cargo::rerun-if-changed=src");
     let mut candidates = MANUAL.into_iter().map(Path::new);
     let Some(manual) = candidates.find(|path| path.join("guarantees.md").is_file()) else {
-        return Ok(());
+        return;
     };
     // Otherwise, editing a sentence would rebuild the library and all of its tests.
     if cfg!(feature = "_watch-manual") {
         println!("cargo::rerun-if-changed={}", manual.display());
     }
     let output = PathBuf::from(env::var_os("OUT_DIR").expect("Cargo should set OUT_DIR"));
-    copy_pages(manual, &output)?;
-    copy_pages(&manual.join("internals"), &output.join("internals"))?;
-    for file in ["alerts.yml", "tls-nodes"] {
-        let text = fs::read_to_string(manual.join(file))?;
-        fs::write(output.join(file), format!("The file `docs/{file}`.\n\n```text\n{text}```\n"))?;
+    for directory in ["", "internals"] {
+        let from = manual.join(directory);
+        warn_on_error(&from, copy_pages(&from, &output.join(directory)));
     }
-    Ok(())
+    for file in ["alerts.yml", "tls-nodes"] {
+        let as_page = |text: &str| format!("The file `docs/{file}`.\n\n```text\n{text}```\n");
+        copy_file(&manual.join(file), &output.join(file), as_page);
+    }
+}
+
+fn warn_on_error(path: &Path, result: io::Result<()>) {
+    if let Err(error) = result {
+        println!(
+            "cargo::warning=cannot copy {}, which only `cargo doc` needs: {error}",
+            path.display()
+        );
+    }
+}
+
+fn copy_file(from: &Path, to: &Path, convert: impl FnOnce(&str) -> String) {
+    let copied = fs::read_to_string(from).and_then(|text| fs::write(to, convert(&text)));
+    warn_on_error(from, copied);
 }
 
 fn copy_pages(from: &Path, to: &Path) -> io::Result<()> {
@@ -37,7 +52,7 @@ fn copy_pages(from: &Path, to: &Path) -> io::Result<()> {
         let name = entry.file_name().to_string_lossy().into_owned();
         // Editors keep their lock files under hidden names.
         if name.ends_with(".md") && !name.starts_with('.') {
-            fs::write(to.join(name), rewrite_links(&fs::read_to_string(entry.path())?))?;
+            copy_file(&entry.path(), &to.join(name), rewrite_links);
         }
     }
     Ok(())

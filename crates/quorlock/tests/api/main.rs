@@ -1,6 +1,7 @@
 //! Tests the public API and the listings in the manual, without any nodes.
 
 mod auto_traits;
+mod build_script;
 mod deprecated;
 mod manual;
 #[cfg(feature = "schedule")]
