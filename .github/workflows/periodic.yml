@@ -22,3 +22,17 @@ jobs:
       - name: Install Rust
         run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
       - run: .ci/periodic ${{ matrix.step }}
+
+  # Users of the library do not get our lock file, and a new version of croner can change the runs
+  # of a schedule.
+  newest-dependencies:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          # The script installs from this clone, which Cargo cannot do if it is shallow.
+          fetch-depth: 0
+      - name: Install Rust
+        run: rustup toolchain install stable --profile minimal
+      - run: scripts/package
