@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::{fmt, io};
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
 use quorlock::seam::cli::{BuilderMethod, Cause, failure_of, suggested_method};
 use quorlock::{Error, InvalidInput, NodeError, NodeErrorKind, NodeStatus};
 
@@ -52,46 +51,6 @@ impl From<Code> for ExitCode {
     fn from(code: Code) -> Self {
         Self::from(code as u8)
     }
-}
-
-/// Prints clap's help output or usage error, and returns the corresponding exit status.
-pub(crate) fn report_usage(mut error: clap::Error) -> ExitCode {
-    explain_separator(&mut error);
-    if error.use_stderr() && quotes_login(&error.to_string()) {
-        say(format_args!(
-            "{}: a URL is in the wrong place, and is not shown because it may contain a password; \
-             pass the nodes with `--nodes` or `QUORLOCK_NODES`",
-            error.kind()
-        ));
-    } else {
-        // Ignore write errors, such as a closed standard output or a full disk.
-        let _ = error.print();
-    }
-    if error.use_stderr() { Code::Misuse } else { Code::Success }.into()
-}
-
-/// Says where `--` belongs if a usage error of `quorlock run` suggests that it is missing. clap would
-/// advise putting it before the command's first option, which turns the program into a lock name.
-fn explain_separator(error: &mut clap::Error) {
-    let mentions = |kind, text| error.get(kind).is_some_and(|it| it.to_string().contains(text));
-    let may_be_missing = match error.kind() {
-        ErrorKind::MissingRequiredArgument => mentions(ContextKind::InvalidArg, "<COMMAND>"),
-        ErrorKind::UnknownArgument => {
-            mentions(ContextKind::Usage, "-- <COMMAND>") && mentions(ContextKind::Suggested, "'--")
-        }
-        _ => false,
-    };
-    if may_be_missing {
-        let tip = "check the options, and put '--' between the lock name and the command";
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
-}
-
-/// Returns whether a usage error quotes a URL that may contain credentials.
-fn quotes_login(message: &str) -> bool {
-    message.split_once("://").is_some_and(|(_, rest)| {
-        rest.contains('@') || rest.to_ascii_lowercase().contains("password=")
-    })
 }
 
 /// A signal that stops the CLI. These numbers are the same on every Unix system.

@@ -23,13 +23,15 @@ mod table;
 mod text_file;
 #[cfg(unix)]
 mod unix;
+mod usage;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::config::ClusterArgs;
-use crate::failure::{finish, report_usage};
+use crate::failure::finish;
+use crate::usage::report_usage;
 
 /// Run commands under a distributed lock on Redis or Valkey
 ///
@@ -79,7 +81,7 @@ fn main() -> ExitCode {
     }
     let Cli { cluster, log_format, command } = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(error) => return report_usage(error),
+        Err(error) => return report_usage(error, Cli::command()),
     };
     print::set_format(log_format);
     match command {

@@ -75,8 +75,9 @@ impl Observer for SoleNodeNotice {
         if age <= self.started.elapsed() + Self::ROUNDING {
             self.printed.call_once(|| {
                 say(format_args!(
-                    "{node} is recorded as the only node. If it is one of several, \
-                     follow \"Correct a wrong membership record\" in docs/maintenance.md"
+                    "{node} is recorded as the only node, which is normal if you use one server. \
+                     If it is one of several, follow \"Correct a wrong membership record\" in \
+                     docs/maintenance.md"
                 ));
             });
         }

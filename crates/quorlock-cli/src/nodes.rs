@@ -2,6 +2,7 @@
 //! is closed cleanly, and progress messages.
 
 use std::future::pending;
+use std::io::{IsTerminal, stderr};
 use std::time::Duration;
 
 use clap::Args;
@@ -20,6 +21,10 @@ use crate::unix::lock_info::withheld;
 
 /// How long to wait on exit for pending releases to reach the slowest nodes.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Says how to avoid a quarantine where a second holder would do no harm.
+pub(crate) const WAIVER_ADVICE: &str = "for development or CI, add `?quarantine=off` to each URL, \
+     which lets a restart give a lock to two clients";
 
 /// How many request timeouts [`connect`] waits for a slow handshake, which takes several round trips.
 const HANDSHAKE_TIMEOUTS: u32 = 10;
@@ -102,7 +107,7 @@ pub(crate) fn slot_name(name: &str, slot: u8) -> String {
 
 #[derive(Args, Debug, Deserialize, Serialize)]
 pub(crate) struct WaitArgs {
-    /// Exit silently instead of waiting if another client holds the lock
+    /// Exit with status 75 instead of waiting if another client holds the lock
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
     /// Wait up to DURATION for the lock
@@ -112,7 +117,7 @@ pub(crate) struct WaitArgs {
     /// longer wait of `quorlock run` for a restarted server (see its --wait-for-nodes).
     ///
     /// If the lock is still held after DURATION, quorlock exits with status 75. `quorlock run`
-    /// prints no error message in that case, because cron would email it.
+    /// prints no message under cron in that case, because cron would email it.
     #[arg(short, long, value_name = "DURATION", value_parser = duration)]
     wait: Option<Duration>,
 }
@@ -152,21 +157,36 @@ pub(crate) async fn with_progress<T>(
 /// Describes why the lock is unavailable. Returns `None` if it is free or its holders are unknown.
 async fn wait_reason(cluster: &Cluster, redlock: &Redlock, names: &[String]) -> Option<String> {
     if !redlock.has_quorum() {
-        let mut nodes = redlock.nodes();
-        nodes.retain(|(_, status)| !status.may_grant());
-        let is_only_quarantine =
-            nodes.iter().all(|(_, status)| matches!(status, NodeStatus::Quarantined { .. }));
-        let summary = if is_only_quarantine {
-            if let Some(notice) = cluster.expected_record().max_ttl_notice(redlock).await {
-                return Some(notice);
-            }
-            "a quarantine is normal after a server is started, flushed or promoted"
-        } else {
-            "too few nodes are ready to grant locks"
-        };
-        return Some(format!("{summary} ({})", join_statuses(&nodes)));
+        return Some(no_quorum_reason(cluster, redlock).await);
     }
     let holders = redlock.holders(names).await.ok()?.by_quorum;
     let held = holders.iter().map(|holder| format!("`{}` is held by {holder}", holder.resource));
     Some(held.collect::<Vec<_>>().join("; ")).filter(|held| !held.is_empty())
+}
+
+async fn no_quorum_reason(cluster: &Cluster, redlock: &Redlock) -> String {
+    let mut nodes = redlock.nodes();
+    nodes.retain(|(_, status)| !status.may_grant());
+    let statuses = join_statuses(&nodes);
+    if !is_only_quarantine(&nodes) {
+        return format!("too few nodes are ready to grant locks ({statuses})");
+    }
+    if let Some(notice) = cluster.expected_record().max_ttl_notice(redlock).await {
+        return notice;
+    }
+    let reason = format!(
+        "a quarantine is normal after a server is started, flushed or promoted ({statuses})"
+    );
+    // The journal and a container's log usually belong to a production system.
+    if stderr().is_terminal() && !cluster.waives_quarantine() {
+        return format!("{reason}; {WAIVER_ADVICE}");
+    }
+    reason
+}
+
+/// Returns whether some nodes grant no locks, and all of those are in quarantine.
+pub(crate) fn is_only_quarantine(nodes: &[(String, NodeStatus)]) -> bool {
+    let mut refusing = nodes.iter().filter(|(_, status)| !status.may_grant()).peekable();
+    refusing.peek().is_some()
+        && refusing.all(|(_, status)| matches!(status, NodeStatus::Quarantined { .. }))
 }

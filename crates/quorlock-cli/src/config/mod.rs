@@ -16,9 +16,9 @@ pub(crate) use self::cluster::{Access, Cluster, duration, set_some};
 pub(crate) use self::lint::warn_about_names;
 use self::settings::{
     MergedSettings, NODES, PREFIX, QUARANTINE_IN_URL, RawSetting, Settings, SourceKind,
-    has_password, nearest, variable_name,
+    has_password, nearest,
 };
-pub(crate) use self::settings::{SETTINGS, Withheld};
+pub(crate) use self::settings::{SETTINGS, Withheld, variable_name};
 use crate::one_shot::is_descriptor;
 use crate::text_file::{line_at, read};
 

@@ -81,7 +81,7 @@ pub(crate) struct ReleaseArgs {
     #[arg(long, value_name = "NAME", num_args = 0..=1, action = ArgAction::Set)]
     force: Option<Vec<String>>,
     /// The name for --force, if it does not directly follow that option
-    #[arg(hide = true, requires = "force", conflicts_with = "lease")]
+    #[arg(hide = true, conflicts_with = "lease")]
     name: Option<String>,
     #[command(flatten)]
     confirm: ConfirmArgs,
@@ -139,6 +139,14 @@ pub(crate) fn extend(cluster: &ClusterArgs, args: ExtendArgs) -> Result<(), Fail
 }
 
 pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Failure> {
+    if args.name.is_some() && args.force.is_none() {
+        return Err(Failure::new(
+            Code::Misuse,
+            "a lock is released with its lease, not its name: pass the lease from `quorlock hold` \
+             with `--lease FILE` or on standard input. To delete another client's lock, stop that \
+             client and use `--force NAME`",
+        ));
+    }
     let cluster = cluster.resolve()?;
     if let Some(mut names) = args.force {
         names.extend(args.name);

@@ -3,12 +3,13 @@
 
 mod report;
 
-use std::io;
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use clap::Args;
 use futures::future::{join, join_all, try_join_all};
 use quorlock::seam::cli::Cause;
+use quorlock::tools::parse_addresses;
 use quorlock::{Error, Holder, Holders, NodeErrorKind, NodeStatus, Redlock, Resources};
 use serde_json::json;
 use tokio::time::timeout;
@@ -17,7 +18,7 @@ use self::report::Report;
 use crate::config::{Cluster, ClusterArgs, duration};
 use crate::doctor::refusals;
 use crate::failure::{Code, Failure, cause_of, describe_status, describe_statuses, without_node};
-use crate::nodes::{connect, with_handle};
+use crate::nodes::{WAIVER_ADVICE, connect, is_only_quarantine, with_handle};
 use crate::print::{print, print_json, say};
 use crate::run::OnceArgs;
 
@@ -58,6 +59,9 @@ pub(crate) struct StatusArgs {
 
 pub(crate) fn status(cluster: &ClusterArgs, args: &StatusArgs) -> Result<(), Failure> {
     args.once.check()?;
+    if io::stderr().is_terminal() && args.names.iter().any(|name| is_node_url(name)) {
+        say("a URL is used as a lock name; to check that server, pass the URL with `--nodes`");
+    }
     let cluster = cluster.resolve()?;
     let cluster =
         if args.names.is_empty() { cluster.for_listing_nodes() } else { cluster.for_reading() };
@@ -74,6 +78,10 @@ pub(crate) fn status(cluster: &ClusterArgs, args: &StatusArgs) -> Result<(), Fai
         names if args.watch => watch(redlock, names, args).await,
         names => show(redlock, names, args, footer).await,
     })
+}
+
+fn is_node_url(name: &str) -> bool {
+    name.contains("://") && parse_addresses(&[name.to_owned()]).is_ok()
 }
 
 const WAIVER_NOTICE: &str = "`quarantine=off` is set: after a restart or a failover, this client can \
@@ -102,6 +110,9 @@ pub(crate) async fn show_nodes(
         .map(|(node, _)| timeout(redlock.time_limit(), refusal(redlock, node, cluster)));
     let record = cluster.expected_record();
     let (refusals, notice) = join(join_all(refusals), record.max_ttl_notice(redlock)).await;
+    // The parameter does not skip the wait after a change of `max_ttl`.
+    let can_waive =
+        notice.is_none() && !cluster.waives_quarantine() && is_only_quarantine(&statuses);
     notice.into_iter().for_each(say);
     // Each JSON object must be complete by itself.
     let messages = if is_json {
@@ -137,9 +148,14 @@ pub(crate) async fn show_nodes(
         return Ok(());
     }
     let mut why = "too few nodes grant new locks".to_owned();
-    if redlock.can_bootstrap().await {
-        why += ". Wait for the quarantine to end, or run `quorlock bootstrap` if the nodes have \
-                never held a lock";
+    let are_new = redlock.can_bootstrap().await;
+    // Without a terminal, a check of servers that have been in use probably monitors production.
+    if can_waive && (are_new || io::stderr().is_terminal()) {
+        why += &format!(". Wait for the quarantine to end or, {WAIVER_ADVICE}");
+    }
+    if are_new {
+        why +=
+            ". To end the quarantine, run `quorlock bootstrap` if the nodes have never held a lock";
     }
     Err(Failure::new(Code::NoQuorum, why))
 }

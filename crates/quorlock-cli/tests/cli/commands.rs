@@ -261,6 +261,7 @@ async fn new_nodes_grant_locks_once_they_are_bootstrapped() {
     let (code, out, err) = host.run(&["status"]).await;
     assert!(code == 69 && out.contains(": in quarantine for another "), "{out}");
     assert!(err.ends_with("`quorlock bootstrap` if the nodes have never held a lock"));
+    assert!(err.contains("for development or CI, add `?quarantine=off`"), "{err}");
     let (code, _, err) = host.run(&["hold", "a"]).await;
     assert!(code == 69 && !err.contains("bootstrap"), "{err}");
     let (code, _, err) = host.run(&["bootstrap"]).await;

@@ -41,6 +41,30 @@ fn a_usage_error_says_where_the_separator_belongs() {
 }
 
 #[test]
+fn a_usage_error_names_the_equivalent_and_nothing_misleading() {
+    for (args, expected, misleading) in [
+        ("run --timeout 5 a -- true", "'--wait'", "--timezone"),
+        ("hold --timeout=5 a", "'--wait'", "'-- "),
+        ("locks --timeout 5", "'--timeout'", "--wait"),
+        ("run --nonblock a -- true", "'--no-wait'", "'--'"),
+        ("run --cron @daily a -- true", "'--schedule'", "--config"),
+        ("run --prefix p a -- true", "QUORLOCK_PREFIX", "'--'"),
+        ("--max-ttl 5 status", "QUORLOCK_MAX_TTL", "similar"),
+        ("run --xyz a -- true", "'--xyz'", "tip"),
+        ("run a make --prefix p", "put '--' between", "'-- --prefix'"),
+        ("--url u status", "'--nodes'", "similar"),
+        ("status --url u", "'--nodes'", "'-- "),
+        ("unlock a", "'release'", "locks"),
+        ("release a", "pass the lease", "required"),
+    ] {
+        let output = cli().args(args.split(' ')).output().unwrap();
+        let message = text(&output);
+        assert_eq!(output.status.code(), Some(125), "{args}: {message}");
+        assert!(message.contains(expected) && !message.contains(misleading), "{args}: {message}");
+    }
+}
+
+#[test]
 fn only_a_quoted_command_line_is_referred_to_the_shell() {
     for (command, has_hint) in [("echo hi", true), ("no-such-program", false)] {
         let output = Nodes::shared().run(["typo-shell", "--", command]).output().unwrap();

@@ -119,6 +119,21 @@ fn quarantine_off_silences_the_warning_about_eviction_under_cron() {
 }
 
 #[test]
+fn the_first_message_about_a_quarantine_names_the_parameter() {
+    let nodes = Nodes::with(1, "");
+    nodes.flush();
+    for args in ["status", "run a -- true", "run --once 1 a -- true", "hold --wait 5m a"] {
+        let mut program = vec![env!("CARGO_BIN_EXE_quorlock")];
+        program.extend(args.split(' '));
+        Screen::start(&program, |command| command.env("QUORLOCK_NODES", nodes.urls()))
+            .wait_for("for development or CI, add `?quarantine=off`");
+    }
+    let mut in_pod = nodes.shell("exec \"$QUORLOCK\" run a -- true 2>&1");
+    let logged = Started::new(in_pod.env("KUBERNETES_SERVICE_HOST", "set")).line();
+    assert!(logged.contains("a quarantine is normal") && !logged.contains("=off"), "{logged}");
+}
+
+#[test]
 fn a_plain_run_waits_for_a_quarantine_and_says_so_only_on_a_terminal() {
     let nodes = Nodes::with(1, "");
     let record = nodes.first_value("quorlock:marker:").unwrap();

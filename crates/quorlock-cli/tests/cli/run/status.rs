@@ -6,6 +6,7 @@ use jiff::{ToSpan, ZonedDateTime};
 use quorlock_testkit::skip;
 use serde_json::Value;
 
+use super::screen::Screen;
 use crate::support::{Nodes, Started, text};
 
 /// Runs `command` and returns its exit code and output.
@@ -121,4 +122,16 @@ fn status_spells_a_name_and_a_success_in_one_way() {
         end.replace(|char: char| char.is_ascii_digit(), "0")
     };
     assert_eq!(format(&open), format(&done));
+}
+
+#[test]
+fn a_url_in_place_of_a_name_is_pointed_out_only_on_a_terminal() {
+    let nodes = Nodes::shared();
+    let url = format!("redis://{}", nodes.first_address());
+    Screen::start(&[env!("CARGO_BIN_EXE_quorlock"), "status", &url], |command| {
+        command.env("QUORLOCK_NODES", nodes.urls())
+    })
+    .wait_for("pass the URL with `--nodes`");
+    let output = nodes.quorlock(["status", &url]).output().unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
 }
