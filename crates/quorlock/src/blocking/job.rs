@@ -34,7 +34,7 @@ impl BlockingLockRequest {
         run_id: impl Into<String>,
         work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
     ) -> Result<JobOutcome<T, E>, Error> {
-        run_plain(self, run_id.into(), JobKind::Lock, work)
+        run_plain(self, run_id.into(), JobKind::Lock, Box::new(work))
     }
 
     /// The earlier form of [`run_job`](Self::run_job), which new code should use instead.
@@ -51,7 +51,8 @@ impl BlockingLockRequest {
         run_id: impl Into<String>,
         work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
     ) -> Result<Option<Result<T, E>>, Error> {
-        run_plain(self, run_id.into(), JobKind::RunOnce, work).map(JobOutcome::into_nested)
+        run_plain(self, run_id.into(), JobKind::RunOnce, Box::new(work))
+            .map(JobOutcome::into_nested)
     }
 }
 
@@ -69,7 +70,7 @@ impl BlockingTryLockRequest {
         run_id: impl Into<String>,
         work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
     ) -> Result<JobOutcome<T, E>, Error> {
-        run_plain(self, run_id.into(), JobKind::TryLock, work)
+        run_plain(self, run_id.into(), JobKind::TryLock, Box::new(work))
     }
 }
 
@@ -85,7 +86,7 @@ impl Fenced<BlockingLockRequest> {
         run_id: impl Into<String>,
         work: impl FnOnce(&Fenced<BlockingGuard>) -> Result<T, E>,
     ) -> Result<JobOutcome<T, E>, Error> {
-        run_fenced(self.plain, run_id.into(), JobKind::Lock, work)
+        run_fenced(self.plain, run_id.into(), JobKind::Lock, Box::new(work))
     }
 
     /// The earlier form of [`run_job`](Self::run_job), which new code should use instead.
@@ -102,7 +103,8 @@ impl Fenced<BlockingLockRequest> {
         run_id: impl Into<String>,
         work: impl FnOnce(&Fenced<BlockingGuard>) -> Result<T, E>,
     ) -> Result<Option<Result<T, E>>, Error> {
-        run_fenced(self.plain, run_id.into(), JobKind::RunOnce, work).map(JobOutcome::into_nested)
+        run_fenced(self.plain, run_id.into(), JobKind::RunOnce, Box::new(work))
+            .map(JobOutcome::into_nested)
     }
 }
 
@@ -119,7 +121,7 @@ impl Fenced<BlockingTryLockRequest> {
         run_id: impl Into<String>,
         work: impl FnOnce(&Fenced<BlockingGuard>) -> Result<T, E>,
     ) -> Result<JobOutcome<T, E>, Error> {
-        run_fenced(self.plain, run_id.into(), JobKind::TryLock, work)
+        run_fenced(self.plain, run_id.into(), JobKind::TryLock, Box::new(work))
     }
 }
 
@@ -127,7 +129,7 @@ fn run_plain<R, T, E>(
     request: Blocking<Request<R>>,
     run_id: String,
     kind: JobKind,
-    work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
+    work: Box<impl FnOnce(&BlockingGuard) -> Result<T, E>>,
 ) -> Result<JobOutcome<T, E>, Error> {
     let Blocking { plain, thread } = request;
     let plain = RunRequest::new(plain.options, run_id, kind)?;
@@ -138,7 +140,7 @@ fn run_fenced<R, T, E>(
     request: Blocking<Request<R>>,
     run_id: String,
     kind: JobKind,
-    work: impl FnOnce(&Fenced<BlockingGuard>) -> Result<T, E>,
+    work: Box<impl FnOnce(&Fenced<BlockingGuard>) -> Result<T, E>>,
 ) -> Result<JobOutcome<T, E>, Error> {
     let Blocking { plain, thread } = request;
     let plain = RunRequest::new(plain.options.fenced(), run_id, kind)?;

@@ -84,6 +84,44 @@ async fn scheduled_work_is_stored_once() -> Result<(), Error> {
     Ok(())
 }
 
+#[cfg(feature = "blocking")]
+#[test]
+fn blocking_work_is_copied_to_the_stack_only_once() -> Result<(), Error> {
+    #[inline(never)]
+    fn stack_address() -> usize {
+        let local = 0_u8;
+        black_box(&raw const local).addr()
+    }
+
+    let redlock = InMemory::new().builder().build_blocking()?;
+    macro_rules! check {
+        ($request:expr, $method:ident $(, $argument:expr)?) => {
+            let buffer = [0_u8; WORK_SIZE];
+            let caller = stack_address();
+            let copies = &std::cell::Cell::new(None);
+            let _ = $request.$method($($argument,)? move |_| {
+                black_box(&buffer);
+                copies.set(Some(caller.abs_diff(stack_address()) / WORK_SIZE));
+                Ok::<_, ()>(())
+            })?;
+            let call = stringify!($request.$method);
+            assert!(matches!(copies.get(), Some(0 | 1)), "{call}: {copies:?}");
+        };
+    }
+    check!(redlock.lock("a"), run);
+    check!(redlock.try_lock("b"), run);
+    check!(redlock.read("c"), run);
+    check!(redlock.try_read("d"), run);
+    check!(redlock.lock("e").fenced(), run);
+    check!(redlock.try_lock("f").fenced(), run);
+    check!(redlock, lead, "g");
+    check!(redlock.lock("h"), run_job, "1");
+    check!(redlock.try_lock("i"), run_job, "1");
+    check!(redlock.lock("j").fenced(), run_job, "1");
+    check!(redlock.try_lock("k").fenced(), run_job, "1");
+    Ok(())
+}
+
 /// Records when work is dropped and when a lock is released.
 #[derive(Default)]
 struct Log(Mutex<Vec<&'static str>>);
