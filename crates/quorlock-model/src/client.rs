@@ -341,7 +341,8 @@ impl Clients<'_> {
         let may_repair = self.rules.brief_repairs || attempt.requested_ttl > 2 * attempt.third();
         for n in members.iter() {
             let exchange = &mut state.nodes[n].exchanges[a];
-            if exchange.extend == Extend::Missing && may_repair {
+            // The library also repairs a node that has yet to reply, if it lacked the key earlier.
+            if matches!(exchange.extend, Extend::Missing | Extend::InFlight) && may_repair {
                 exchange.repair = attempt.requested_ttl;
             }
             if exchange.extend != Extend::InFlight {

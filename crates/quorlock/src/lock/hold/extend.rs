@@ -257,6 +257,8 @@ pub(crate) struct Round<'a> {
     lock_value: &'a Arc<LockValue>,
     start: Instant,
     old_deadline: Instant,
+    /// The nodes that were known to lack the keys when the round began.
+    gaps: NodeSet,
     /// When to stop waiting for replies.
     timeout: Instant,
 }
@@ -268,8 +270,9 @@ impl<'a> Round<'a> {
     /// The round ends at `old_deadline` at the latest. Another client may hold the lock after that,
     /// so a later reply must not revive the lock (G6 in `docs/guarantees.md`).
     ///
-    /// `gaps` is the set of nodes that are known to lack the keys. The round waits for their replies
-    /// even after the verdict, because a node is repaired only if it replies before the round closes.
+    /// `gaps` is the set of nodes that are known to lack the keys. Until its timeout, the round waits
+    /// for their replies even after the verdict, because a repair would fail while another client's key
+    /// is there.
     fn begin(
         nodes: &'a Arc<Nodes>,
         spec: LockSpec,
@@ -290,7 +293,7 @@ impl<'a> Round<'a> {
         let missing = NodeSet::EMPTY;
         let unchecked = NodeSet::EMPTY;
         let votes = Votes { nodes, spec, audit, ballot, gaps, missing, unchecked };
-        Self { votes, replies, lock_value, start, old_deadline, timeout }
+        Self { votes, replies, lock_value, start, old_deadline, gaps, timeout }
     }
 
     /// Counts the replies until they decide the round, or until its timeout.
@@ -327,11 +330,13 @@ impl<'a> Round<'a> {
 
     /// Returns the round's parameters and its outcome.
     fn close(self) -> (LockSpec, Result<Extended, ExtendFailure>) {
-        let Self { votes, replies, start, timeout, .. } = self;
+        let Self { votes, replies, start, gaps, timeout, .. } = self;
         let Votes { nodes, spec, audit, mut ballot, missing, .. } = votes;
         let outcome = match ballot.close() {
             Verdict::Won => {
                 let until = spec.validity.deadline(start);
+                // A slow node would miss every round, so repair a known gap without its reply.
+                let missing = missing.union(ballot.awaited.intersection(gaps));
                 Ok(Extended { until, missing, late: replies, audit })
             }
             _ if ballot.tally.is_definitely_denied() => {
@@ -443,7 +448,7 @@ impl Votes<'_> {
 pub(crate) struct Extended {
     /// The new deadline.
     pub(crate) until: Instant,
-    /// The nodes that reported during the round that they have lost the keys.
+    /// The nodes that have lost the keys, according to their latest replies.
     pub(crate) missing: NodeSet,
     /// The replies that are still outstanding.
     pub(crate) late: Broadcast,
@@ -497,7 +502,8 @@ pub(crate) fn repair(
         let is_gap = matches!(reply, Reply::Missing | Reply::HeldByAnother);
         // The reply is too late to count as a vote, but it can still reveal a clock anomaly.
         drop(audit.judge(&nodes, spec, index, reply));
-        if is_gap {
+        // A repair that follows this reply reports its own outcome.
+        if is_gap && !missing.contains(index) {
             nodes.report_gap(lock_value, index);
         }
     }));

@@ -235,8 +235,8 @@ mod repair {
         assert_eq!(extend_with_gaps(slow(), four).await, (four, 20 * MS));
         assert_eq!(
             extend_with_gaps(slow(), four.with(4)).await,
-            (four, 50 * MS),
-            "the wait should end at the request timeout"
+            (four.with(4), 50 * MS),
+            "the wait should end at the request timeout, and both nodes should be repaired"
         );
     }
 
