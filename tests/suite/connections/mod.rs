@@ -6,6 +6,7 @@ mod handshake;
 mod managed_services;
 mod permissions;
 mod reconnects;
+mod slow_clients;
 mod slow_credentials;
 mod slow_nodes;
 mod temporary_refusals;

@@ -142,7 +142,7 @@ async fn a_lock_survives_a_server_that_is_busy_most_of_the_time() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_survives_a_reset_on_a_slow_network_with_few_connections() {
-    for (round_trip, ttl) in [(600, TTL), (1_000, 2 * TTL), (3_000, MINUTE)] {
+    for (round_trip, ttl) in [(600, TTL), (1_000, TTL), (1_000, 2 * TTL), (3_000, MINUTE)] {
         let fixture = Fixture::new(3);
         let guard = fixture.redlock.lock("a").ttl(ttl).await.unwrap();
         fixture.set_round_trip(round_trip);
@@ -305,7 +305,7 @@ async fn g8_an_error_tells_slow_nodes_from_unreachable_ones_and_its_advice_works
     let fixture = Fixture::new(3);
     fixture.set_round_trip(800);
     let error = fixture.redlock.try_lock("a").await.unwrap_err().to_string();
-    assert!(error.contains("connecting is slow. Allow a longer wait"), "{error}");
+    assert!(error.contains("replies are slow"), "{error}");
     let error = fixture.redlock.lock("a").await.unwrap_err().to_string();
     for part in ["Raise `time_limit`", "A6", "its latest reply took 800 ms"] {
         assert!(error.contains(part), "{error}");
@@ -317,6 +317,13 @@ async fn g8_an_error_tells_slow_nodes_from_unreachable_ones_and_its_advice_works
     let advised = Fixture::with(3, |builder| builder.time_limit(900 * MS));
     advised.set_round_trip(800);
     assert!(advised.redlock.lock("a").await.unwrap().is_valid());
+
+    let connecting = Fixture::new(1);
+    connecting.set_round_trip(2_400);
+    let lock = |wait_for| connecting.redlock.lock("a").wait_for(wait_for);
+    let error = lock(6_000 * MS).await.unwrap_err().to_string();
+    assert!(error.contains("connecting is slow. Allow a longer wait"), "{error}");
+    assert!(lock(MINUTE).await.unwrap().is_valid());
 }
 
 #[tokio::test(start_paused = true)]
@@ -365,7 +372,9 @@ async fn g7_a_long_attempt_counts_toward_the_ten_seconds_without_a_quorum() {
     drop(guard);
     sleep(75 * MS).await;
     fixture.nodes[0].pause();
-    assert!(timeout(11_000 * MS, call).await.unwrap().unwrap().is_err());
+    // The ten seconds may begin only once the node is down. If the attempt did not count toward them,
+    // the call would take twenty.
+    assert!(timeout(13_000 * MS, call).await.unwrap().unwrap().is_err());
 }
 
 #[tokio::test(start_paused = true)]
@@ -382,8 +391,8 @@ async fn g9_a_job_succeeds_once_on_a_single_slow_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g7_a_lookup_on_a_single_slow_server_takes_at_most_seven_request_timeouts() {
-    for (round_trip, succeeds) in [(3_480, true), (3_520, false)] {
+async fn g7_a_lookup_on_a_single_slow_server_takes_at_most_a_third_of_the_ttl() {
+    for (round_trip, succeeds) in [(3_320, true), (3_340, false)] {
         let fixture = Fixture::new(1);
         fixture.set_round_trip(3_000);
         let _guard = fixture.redlock.lock("a").wait_for(MINUTE).await.unwrap();
@@ -409,5 +418,39 @@ async fn a_silent_connection_is_kept_only_if_it_replies_just_after_its_replaceme
         sleep(TTL).await;
         let after = fixture.redlock.raw_command(name, &["CLIENT", "ID"]).await.unwrap();
         assert_eq!(after == before, is_kept, "{lag} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_survives_a_dropped_connection_whatever_timeouts_its_handle_has_used() {
+    for (ttl, time_limit) in [(1_000, None), (3_000, Some(1_000 * MS)), (10_000, Some(TTL))] {
+        for percent in [10, 60] {
+            let ttl = ttl * MS;
+            let fixture =
+                Fixture::with(1, |it| time_limit.into_iter().fold(it, Builder::time_limit));
+            fixture.redlock.lock("earlier").ttl(MINUTE).run(async {}).await.unwrap();
+            let guard = fixture.redlock.lock("a").ttl(ttl).await.unwrap();
+            sleep(ttl * 28 / 100).await;
+            fixture.net.partition("node-0");
+            sleep(ttl * percent / 100).await;
+            fixture.net.repair("node-0");
+            assert!(survives(&guard, ttl).await, "{ttl:?}, {time_limit:?}, {percent}%");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_shortest_ttl_sets_the_pace_of_reconnecting() {
+    for phase in 0..20 {
+        let fixture = Fixture::unobserved(1);
+        let long = fixture.redlock.lock("long").ttl(MINUTE).await.unwrap();
+        let short = fixture.redlock.lock("short").ttl(3_000 * MS).await.unwrap();
+        sleep((800 + phase * 10) * MS).await;
+        fixture.nodes[0].crash_intact();
+        let outage = sleep(1_800 * MS);
+        long.extend().await.unwrap_err();
+        outage.await;
+        fixture.nodes[0].restart().unwrap();
+        assert!(survives(&short, 3_000 * MS).await, "phase {phase}");
     }
 }

@@ -46,3 +46,14 @@ async fn a6_a_group_does_not_get_longer_attempts() {
     let error = redlock.lock("a").await.unwrap_err().to_string();
     assert!(error.contains("replies are slow"), "{error}");
 }
+
+/// The first roll call asks the seed, and then the witnesses that the seed names.
+#[tokio::test(start_paused = true)]
+async fn a_new_handle_connects_to_a_distant_group() {
+    let world = World::new(3);
+    drop(handle(&world, 10_000).await);
+    set_round_trip(&world, 900);
+    let builder = Redlock::builder(["redis+sentinel://w0/main"]).max_ttl(10_000 * MS);
+    let builder = builder.time_limit(3_000 * MS).connector(Arc::new(world.clone()));
+    assert!(builder.build().unwrap().try_lock("a").await.unwrap().is_some());
+}

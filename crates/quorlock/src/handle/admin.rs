@@ -27,8 +27,10 @@ impl Redlock {
     /// differs from other clients' before you need a lock. **It returns `Ok` even if no node is
     /// usable**, so log the statuses and check [`has_quorum`](Self::has_quorum).
     ///
-    /// The call waits up to 2.5 seconds for the first connection attempt to each node to succeed or
-    /// fail. Failed connections are retried in the background. Later calls return immediately, like
+    /// The call waits for the first connection attempt to each node to succeed or fail, but gives up
+    /// after 2.5 seconds without a reply.
+    ///
+    /// Failed connections are retried in the background. Later calls return immediately, like
     /// [`nodes`](Self::nodes), so add a delay if you call this in a loop to wait for a quorum.
     ///
     /// # Errors

@@ -211,7 +211,8 @@ impl Builder {
     /// count for a third of the TTL.
     ///
     /// Defaults to one twentieth of the lock's TTL, but no less than 5 ms and no more than 500 ms.
-    /// With the default and a single server, `lock` allows a third of the TTL after a failed attempt.
+    /// With the default and a single server, `lock` and jobs allow a third of the TTL while the
+    /// server is slow.
     /// Zero is rejected.
     #[doc(alias = "timeout")]
     pub fn time_limit(mut self, limit: Duration) -> Self {
@@ -634,10 +635,20 @@ impl Builder {
         Ok(redlock)
     }
 
+    /// Declares that nothing blocks the handle's runtime, so that errors do not recommend
+    /// [`build_with_own_thread`](Self::build_with_own_thread). This is for the CLI, and is not part of
+    /// the stable API.
+    #[doc(hidden)]
+    pub fn on_dedicated_runtime(mut self) -> Self {
+        self.settings.has_dedicated_runtime = true;
+        self
+    }
+
     pub(crate) fn build_on_new_thread(self) -> Result<(Redlock, Arc<RuntimeThread>), Error> {
         let thread = RuntimeThread::start()
             .map_err(|source| Error::NoThread { source: Arc::new(source) })?;
-        let redlock = self.spawner(Arc::<RuntimeThread>::clone(&thread)).build()?;
+        let redlock =
+            self.spawner(Arc::<RuntimeThread>::clone(&thread)).on_dedicated_runtime().build()?;
         // A forked process lacks the thread, even if the handle has not connected yet.
         redlock.client.nodes.connection_task.process().enter();
         Ok((redlock, thread))
@@ -701,6 +712,8 @@ impl Builder {
                 address,
                 checker,
                 client_name: client_name(client),
+                time_limit,
+                has_dedicated_runtime: settings.has_dedicated_runtime,
                 credentials: credentials.clone(),
                 sentinel_credentials: sentinel_credentials.clone(),
                 connector: Arc::clone(&connector),

@@ -163,8 +163,8 @@ impl Redlock {
     ///
     /// The call takes one round trip if the lock is free and two if it is held. If several clients
     /// try at the same moment, one of them gets the lock, although deciding which one can take a
-    /// few more round trips. The first calls on a new handle also wait up to 2.5 seconds for its
-    /// connections.
+    /// few more round trips. The first calls on a new handle also wait for its connections, and give
+    /// up after 2.5 seconds without a reply.
     ///
     /// # Errors
     ///

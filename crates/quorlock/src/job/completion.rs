@@ -18,6 +18,7 @@ use crate::error::invalid_input::{InvalidInput, MAX_LABEL_BYTES};
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, NodeRequest, Packed, RECORD_RETRY_PERIOD, Reply, Verb};
 use crate::quorum::node::WakePolicy;
+use crate::quorum::spec::LockSpec;
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Nodes};
 use crate::resources::{COMPLETION_RECORD_PREFIX, Keys};
@@ -154,19 +155,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// trip, so frequent lookups could otherwise pass it from node to node forever.
 const MIN_REPAIR_TTL: Duration = Duration::from_secs(1);
 
-/// How many request timeouts a slow server gets. By default, that covers a third of the TTL.
-const SLOW_TIMEOUTS: u32 = 7;
-
-/// Returns how long to wait for a record to be read or written.
-///
-/// A single server grants a lock even if it is slow, so its records must not keep a job from running.
-fn reply_timeout(nodes: &Nodes, time_limit: Duration) -> Duration {
-    match &nodes.list[..] {
-        [node] if node.is_slow() => time_limit.saturating_mul(SLOW_TIMEOUTS),
-        _ => time_limit,
-    }
-}
-
 /// The nodes' replies to a lookup.
 pub(super) struct Lookup {
     /// The record of each node that has one.
@@ -202,9 +190,10 @@ pub(crate) async fn connect_for_lookup(nodes: &Nodes, time_limit: Duration) {
 pub(crate) async fn find(
     nodes: &Arc<Nodes>,
     key: &Keys,
-    time_limit: Duration,
+    spec: &LockSpec,
 ) -> Result<Option<Arc<String>>, Vec<NodeError>> {
-    let Lookup { copies, with, without, failures } = lookup(nodes, key, time_limit).await;
+    let time_limit = spec.time_limit;
+    let Lookup { copies, with, without, failures } = lookup(nodes, key, spec).await;
     let record = copies.into_iter().max_by_key(|it| Success::read(String::new(), it).at);
     match (&record, failures) {
         (Some(record), _) if !without.is_empty() => {
@@ -244,13 +233,22 @@ async fn time_left(
     }
 }
 
-pub(super) async fn lookup(nodes: &Arc<Nodes>, key: &Keys, time_limit: Duration) -> Lookup {
-    let end = saturating_add(nodes.clock.now(), reply_timeout(nodes, time_limit));
+pub(super) async fn lookup(nodes: &Arc<Nodes>, key: &Keys, spec: &LockSpec) -> Lookup {
+    lookup_within(nodes, key, spec, nodes.reply_timeout(spec)).await
+}
+
+async fn lookup_within(
+    nodes: &Arc<Nodes>,
+    key: &Keys,
+    spec: &LockSpec,
+    timeout: Duration,
+) -> Lookup {
+    let end = saturating_add(nodes.clock.now(), timeout);
     let mut ballot = Ballot::new(nodes);
     let mut copies = Vec::new();
     let mut with = NodeSet::EMPTY;
     let mut without = NodeSet::EMPTY;
-    let request = record_request(nodes, Verb::ReadRecord, key, None, time_limit);
+    let request = record_request(nodes, Verb::ReadRecord, key, None, spec.time_limit);
     let mut replies = nodes.ask(nodes.all(), request, WakePolicy::Each);
     replies
         .until(end, |index, reply| {
@@ -279,8 +277,8 @@ pub(super) async fn lookup(nodes: &Arc<Nodes>, key: &Keys, time_limit: Duration)
 /// Writes a completion record to every node and waits for a quorum to confirm it.
 ///
 /// The request is queued for all nodes before the first `await`, and is resent to each node
-/// until the node confirms it, even if this future is dropped. If no quorum confirms it within
-/// `time_limit`, this function calls `on_pending` with the nodes' errors and then polls for the
+/// until the node confirms it, even if this future is dropped. If no quorum confirms it in
+/// time, this function calls `on_pending` with the nodes' errors and then polls for the
 /// record.
 ///
 /// # Errors
@@ -291,33 +289,35 @@ pub(crate) async fn write(
     nodes: &Arc<Nodes>,
     key: &Keys,
     record: Arc<String>,
-    time_limit: Duration,
+    spec: &LockSpec,
     on_pending: impl FnOnce(&[NodeError]),
 ) -> Result<(), Vec<NodeError>> {
     let last = saturating_add(nodes.clock.now(), RECORD_RETRY_PERIOD);
-    let Err(failures) = send(nodes, Verb::WriteRecord, key, record, time_limit).await else {
+    let Err(failures) = send(nodes, Verb::WriteRecord, key, record, spec).await else {
         return Ok(());
     };
     on_pending(&failures);
     while nodes.clock.now() < last {
         nodes.clock.sleep_until(saturating_add(nodes.clock.now(), POLL_INTERVAL)).await;
-        if lookup(nodes, key, time_limit).await.with.len() >= nodes.quorum() {
+        // Replies that are prompt enough to keep the lock must be able to end this wait.
+        if lookup_within(nodes, key, spec, spec.validity.third()).await.with.len() >= nodes.quorum()
+        {
             return Ok(());
         }
     }
     Err(failures)
 }
 
-/// Queues a record for every node. The future waits for a quorum until the [`reply_timeout`].
+/// Queues a record for every node. The future waits for a quorum until the [`Nodes::reply_timeout`].
 pub(super) fn send<'a>(
     nodes: &'a Arc<Nodes>,
     verb: Verb,
     key: &Keys,
     record: Arc<String>,
-    time_limit: Duration,
+    spec: &LockSpec,
 ) -> impl Future<Output = Result<(), Vec<NodeError>>> + use<'a> {
-    let request = record_request(nodes, verb, key, Some(record), time_limit);
-    let end = saturating_add(request.asked, reply_timeout(nodes, time_limit));
+    let request = record_request(nodes, verb, key, Some(record), spec.time_limit);
+    let end = saturating_add(request.asked, nodes.reply_timeout(spec));
     let mut replies =
         nodes.ask(nodes.all(), request, WakePolicy::Decided { needed: nodes.quorum() });
     async move {
@@ -364,8 +364,6 @@ mod tests {
 
     use super::*;
 
-    const LIMIT: Duration = Duration::from_millis(50);
-
     fn found(record: &str) -> Reply {
         Reply::Found(Some(Arc::new(record.to_owned())))
     }
@@ -385,7 +383,7 @@ mod tests {
         let nothing = after(1, Reply::Found(None));
         let lookups = [nothing.clone(), nothing, after(40, found("1 7 a")), None, None];
         plan(&scripted, Verb::ReadRecord, lookups);
-        let record = find(&nodes, &key(), LIMIT).await.unwrap();
+        let record = find(&nodes, &key(), &spec()).await.unwrap();
         assert_eq!(record.unwrap().as_str(), "1 7 a");
         let repaired = |node: &Arc<Scripted>| {
             node.last().filter(|last| last.verb == Verb::WriteRecord).map(|last| last.lock_value())
@@ -398,14 +396,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn finding_no_record_needs_a_quorum_and_waits_for_the_other_nodes() {
         let (nodes, scripted) = nodes(3);
-        assert_eq!(find(&nodes, &key(), LIMIT).await.unwrap(), None);
+        assert_eq!(find(&nodes, &key(), &spec()).await.unwrap(), None);
         let start = nodes.clock.now();
         scripted[2].plan(Verb::ReadRecord, [None]);
-        assert_eq!(find(&nodes, &key(), LIMIT).await.unwrap(), None);
-        assert!(nodes.clock.now() >= start + LIMIT, "the lookup waits for the silent node");
+        assert_eq!(find(&nodes, &key(), &spec()).await.unwrap(), None);
+        assert!(
+            nodes.clock.now() >= start + spec().time_limit,
+            "the lookup waits for the silent node"
+        );
         scripted[1]
             .plan(Verb::ReadRecord, [after(1, Reply::Failed(NodeErrorKind::Refused.into()))]);
-        let failures = find(&nodes, &key(), LIMIT).await.unwrap_err();
+        let failures = find(&nodes, &key(), &spec()).await.unwrap_err();
         let kinds: Vec<_> = failures.iter().map(NodeError::kind).collect();
         assert_eq!(kinds, [NodeErrorKind::Refused, NodeErrorKind::NoAnswer]);
         assert!(scripted.iter().all(|node| !node.asked().contains(&Verb::WriteRecord)));
@@ -424,13 +425,13 @@ mod tests {
             |has_it| [found("1 7 a"), has_it, Reply::Found(None)].map(|reply| after(1, reply));
         plan(&scripted, Verb::ReadRecord, lookups(found("1 7 a")));
         let start = nodes.clock.now();
-        write(&nodes, &key(), record(), LIMIT, report).await.unwrap();
+        write(&nodes, &key(), record(), &spec(), report).await.unwrap();
         assert!(nodes.clock.now() < start + 2 * POLL_INTERVAL);
         assert_eq!(lock(&reported).len(), 2);
 
         plan(&scripted, Verb::ReadRecord, lookups(Reply::Found(None)));
         let start = nodes.clock.now();
-        assert_eq!(write(&nodes, &key(), record(), LIMIT, |_| ()).await.unwrap_err().len(), 2);
+        assert_eq!(write(&nodes, &key(), record(), &spec(), |_| ()).await.unwrap_err().len(), 2);
         assert!(nodes.clock.now() >= start + RECORD_RETRY_PERIOD);
         let asked = scripted[1].asked();
         let records = asked.iter().filter(|verb| **verb == Verb::WriteRecord);

@@ -174,7 +174,7 @@ impl Guard {
         let key = completion_record_key(&spec.keys, run_id)?;
         let header = header(ttl, notes);
         let record = record(&header, nodes.clock.wall(), &held.owner(), &self.settings.program);
-        let recorded = completion::write(nodes, &key, record, spec.time_limit, |failures| {
+        let recorded = completion::write(nodes, &key, record, spec, |failures| {
             nodes.events.emit(|| Event::SuccessPending {
                 resources: spec.keys.resources().clone(),
                 label: run_id.to_owned(),
@@ -194,7 +194,7 @@ pub(crate) async fn find_success(
 ) -> Result<Option<Success>, Error> {
     client.check_open()?;
     completion::connect_for_lookup(&client.nodes, spec.time_limit).await;
-    let find = || completion::find(&client.nodes, key, spec.time_limit);
+    let find = || completion::find(&client.nodes, key, spec);
     let find_again = || async {
         // The record may be on only one node, so give the remaining nodes time to connect too.
         let end = saturating_add(client.nodes.clock.now(), spec.time_limit);

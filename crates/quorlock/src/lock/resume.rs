@@ -19,10 +19,11 @@ use crate::runtime::clock::saturating_add;
 /// Resumes a transferred lease. The guard is returned only after a quorum has renewed it.
 pub(crate) async fn resume_lease(client: &Client, lease: &Lease) -> Result<Guard, Error> {
     let were_settled = client.nodes.are_settled();
-    let end = saturating_add(client.nodes.clock.now(), INITIAL_CONNECT_TIMEOUT);
+    let started = client.nodes.clock.now();
     match try_resume(client, lease).await {
         // Some of the nodes that hold the lease may still have been connecting.
         Err(Error::NoQuorum { .. }) if !were_settled => {
+            let end = saturating_add(client.nodes.quiet_since(started), INITIAL_CONNECT_TIMEOUT);
             client.nodes.connected(client.nodes.all(), client.nodes.len(), end).await;
             try_resume(client, lease).await
         }

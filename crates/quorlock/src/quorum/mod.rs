@@ -24,6 +24,7 @@ pub(crate) mod repeat;
 pub(crate) mod retakes;
 pub(crate) mod retry;
 pub(crate) mod settings;
+mod slow;
 pub(crate) mod spec;
 pub(crate) mod validity;
 pub(crate) mod verdict;
@@ -47,7 +48,7 @@ use crate::error::{Cause, Failure, NodeError, NodeErrorKind, describe_pause, pau
 use crate::holders::{Listing, Reports};
 use crate::observe::EventSink;
 use crate::resources::Name;
-use crate::runtime::clock::{Clock, Spawner, saturating_add};
+use crate::runtime::clock::{Clock, Spawner, saturating_add, sleep_until_quiet};
 use crate::runtime::event_loop::ConnectionTask;
 
 /// The configured nodes, along with the clock and other services that every round needs.
@@ -64,6 +65,8 @@ pub(crate) struct Nodes {
     /// Tells the renewal task to restore the keys of a held lock on the nodes that lack them.
     pub(crate) on_gap: Option<OnGap>,
     pub(crate) retakes: Arc<Retakes>,
+    /// Whether the user has set the request timeout, which is then never lengthened.
+    pub(crate) has_explicit_timeout: bool,
 }
 
 impl Nodes {
@@ -84,6 +87,7 @@ impl Nodes {
             names,
             on_gap: None,
             retakes: Arc::default(),
+            has_explicit_timeout: false,
         }
     }
 
@@ -148,18 +152,19 @@ impl Nodes {
     }
 
     /// Waits until `needed` nodes are connected or all initial connection attempts have finished,
-    /// but no longer than [`INITIAL_CONNECT_TIMEOUT`].
+    /// but no longer than [`INITIAL_CONNECT_TIMEOUT`] after their latest reply.
     ///
     /// Call this before starting a round, so that the time spent connecting does not use up a short
     /// TTL.
     pub(crate) async fn connect(&self, needed: usize) {
         if !self.are_settled() {
-            let end = saturating_add(self.clock.now(), INITIAL_CONNECT_TIMEOUT);
+            let started = self.clock.now();
             let unsettled = self.list.iter().filter(|node| !node.is_settled());
             let first_attempts = join_all(unsettled.map(|node| node.connected()));
             tokio::select! {
                 biased;
-                _ = self.connected(self.all(), needed, end) => {}
+                _ = self.enough_connect(self.all(), needed) => {}
+                () = self.connecting_stalls(started, INITIAL_CONNECT_TIMEOUT) => {}
                 // Wait only for first connection attempts, not for reconnects. A node that does
                 // reconnect in time still counts toward `needed`.
                 _ = first_attempts => {}
@@ -167,28 +172,43 @@ impl Nodes {
         }
     }
 
+    /// Returns when an initial connection attempt last had a reply, or `started` if that is later.
+    pub(crate) fn quiet_since(&self, started: Instant) -> Instant {
+        self.list
+            .iter()
+            .filter_map(|node| node.first_attempt_heard_at())
+            .fold(started, Instant::max)
+    }
+
+    /// Resolves when the initial connection attempts have been [quiet](Self::quiet_since) for `span`.
+    pub(crate) async fn connecting_stalls(&self, started: Instant, span: Duration) {
+        sleep_until_quiet(&*self.clock, span, || self.quiet_since(started)).await;
+    }
+
     /// Waits until `needed` nodes from the set `of` are connected.
     ///
     /// Returns `false` if the connection attempts in progress finish with too few nodes connected,
     /// or if `end` is reached first.
     pub(crate) async fn connected(&self, of: NodeSet, needed: usize, end: Instant) -> bool {
-        let nodes = self.list.iter().enumerate().filter(|(index, _)| of.contains(*index));
-        let mut attempts: FuturesUnordered<_> = nodes.map(|(_, node)| node.connected()).collect();
-        let connected = async {
-            let mut connected = 0;
-            while let Some(is_connected) = attempts.next().await {
-                connected += usize::from(is_connected);
-                if connected >= needed {
-                    return true;
-                }
-            }
-            false
-        };
         tokio::select! {
             biased;
-            are_connected = connected => are_connected,
+            are_connected = self.enough_connect(of, needed) => are_connected,
             () = self.clock.sleep_until(end) => false,
         }
+    }
+
+    /// Like [`connected`](Self::connected), but without a timeout.
+    async fn enough_connect(&self, of: NodeSet, needed: usize) -> bool {
+        let nodes = self.list.iter().enumerate().filter(|(index, _)| of.contains(*index));
+        let mut attempts: FuturesUnordered<_> = nodes.map(|(_, node)| node.connected()).collect();
+        let mut connected = 0;
+        while let Some(is_connected) = attempts.next().await {
+            connected += usize::from(is_connected);
+            if connected >= needed {
+                return true;
+            }
+        }
+        false
     }
 
     /// If fewer than `needed` nodes are connected, waits until another one is, or until `end`.

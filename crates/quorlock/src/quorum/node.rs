@@ -24,7 +24,7 @@ use crate::runtime::{lock, opaque_debug};
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time after which a connection attempt, or a call of the `credentials` callback, is canceled.
 pub(crate) const LONGEST_CONNECT: Duration = Duration::from_secs(30);
-/// The total time that a call may wait for its handle's initial connections. This limit applies
+/// How long a call waits for a reply on its handle's initial connections. This limit applies
 /// even if the runtime that makes the connections is blocked, or if another client is about to end
 /// a quarantine.
 pub(crate) const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -62,6 +62,11 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// Returns `true` once the first connection attempt has succeeded or failed.
     fn is_settled(&self) -> bool;
 
+    /// Returns when the first connection attempt last heard from the server or a witness.
+    fn first_attempt_heard_at(&self) -> Option<Instant> {
+        None
+    }
+
     /// Waits for the first connection attempt to finish, and returns whether the node is connected.
     fn connected(&self) -> BoxFuture<'static, bool>;
 
@@ -90,8 +95,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// Makes the node reconnect without the normal backoff if it is, or becomes, disconnected.
     fn urge(&self, _urgency: Urgency) {}
 
-    /// Returns the failure for a request to this node that has timed out. The node then times its
-    /// replies, so that the next such failure can say whether they are merely late.
+    /// Returns the failure for a request to this node that has timed out.
     fn timeout_failure(&self) -> Failure {
         NodeErrorKind::NoAnswer.into()
     }
@@ -99,8 +103,8 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// Starts to replace the connection if it is [stale](STALE_AFTER). Call this after a timeout.
     fn replace_stale_connection(&self) {}
 
-    /// Returns whether the node's latest reply was late or missing.
-    fn is_slow(&self) -> bool {
+    /// Returns whether the node's latest reply took longer than `timeout`.
+    fn is_slow(&self, _timeout: Duration) -> bool {
         false
     }
 

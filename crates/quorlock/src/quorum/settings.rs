@@ -70,6 +70,8 @@ pub(crate) struct Settings {
     pub(crate) node_names: Option<Vec<String>>,
     /// Whether the nodes were given as URLs, so that an error can suggest a URL parameter.
     pub(crate) has_urls: bool,
+    /// Whether the handle's runtime runs no code of the user's, which could block it.
+    pub(crate) has_dedicated_runtime: bool,
 }
 
 impl Default for Settings {
@@ -90,6 +92,7 @@ impl Default for Settings {
             eviction: Eviction::Warn,
             node_names: None,
             has_urls: true,
+            has_dedicated_runtime: false,
         }
     }
 }

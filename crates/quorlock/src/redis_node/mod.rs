@@ -78,7 +78,7 @@ mod wire;
 
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -132,6 +132,9 @@ pub(crate) struct Parts {
     /// `None` if the quarantine is disabled.
     pub(crate) checker: Option<Checker>,
     pub(crate) client_name: String,
+    /// The request timeout for the handle's default TTL.
+    pub(crate) time_limit: Duration,
+    pub(crate) has_dedicated_runtime: bool,
     pub(crate) credentials: Option<AskCredentials>,
     pub(crate) sentinel_credentials: Option<AskCredentials>,
     pub(crate) connector: Arc<dyn Connector>,
@@ -154,6 +157,7 @@ pub(crate) struct RedisNode {
     alive: watch::Sender<()>,
     /// When the connection task was last started.
     started_at: Mutex<Option<Instant>>,
+    has_dedicated_runtime: bool,
 }
 
 impl RedisNode {
@@ -191,6 +195,7 @@ impl RedisNode {
             connector: parts.connector,
             credentials,
             connection_task: parts.services.connection_task().clone(),
+            time_limit: parts.time_limit,
             subscription: OnceLock::new(),
             first_attempt: OnceLock::new(),
         });
@@ -203,6 +208,7 @@ impl RedisNode {
             services: parts.services,
             alive,
             started_at: Mutex::default(),
+            has_dedicated_runtime: parts.has_dedicated_runtime,
         }
     }
 
@@ -222,8 +228,8 @@ impl RedisNode {
         }
         // A task that runs has reported the result of its first attempt by then.
         let now = self.core.clock.now();
-        lock(&self.started_at)
-            .is_some_and(|at| now.saturating_duration_since(at) >= INITIAL_CONNECT_TIMEOUT)
+        let since = self.dialer.first_attempt_heard_at().max(*lock(&self.started_at));
+        since.is_some_and(|at| now.saturating_duration_since(at) >= INITIAL_CONNECT_TIMEOUT)
     }
 
     /// Starts the connection task, unless it is already running.
@@ -252,6 +258,10 @@ impl Node for RedisNode {
 
     fn is_settled(&self) -> bool {
         self.core.is_settled()
+    }
+
+    fn first_attempt_heard_at(&self) -> Option<Instant> {
+        self.dialer.first_attempt_heard_at()
     }
 
     fn connected(&self) -> BoxFuture<'static, bool> {
@@ -283,6 +293,10 @@ impl Node for RedisNode {
 
     fn timeout_failure(&self) -> Failure {
         if self.is_runtime_blocked() {
+            if self.has_dedicated_runtime {
+                let reason = "the request was never sent; check whether this host is overloaded";
+                return Failure::with_source(NodeErrorKind::NoAnswer, reason);
+            }
             let reason = "the request was never sent, because the runtime that serves the \
                           handle's connections was blocked";
             return Failure::with_source(
@@ -293,7 +307,7 @@ impl Node for RedisNode {
         // A request waits only for the first connection.
         match self.dialer.first_attempt.get() {
             Some(attempt) if !self.is_settled() && attempt.explains_delay() => attempt.delay(),
-            _ => self.core.note_timeout(),
+            _ => self.core.timeout_failure(),
         }
     }
 
@@ -301,8 +315,8 @@ impl Node for RedisNode {
         self.core.suspect_if_stale();
     }
 
-    fn is_slow(&self) -> bool {
-        self.core.is_slow()
+    fn is_slow(&self, timeout: Duration) -> bool {
+        self.core.is_slow(timeout)
     }
 
     fn had_stale_connection(&self) -> bool {

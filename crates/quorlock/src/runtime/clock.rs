@@ -321,6 +321,21 @@ pub(crate) fn saturating_add(instant: Instant, span: Duration) -> Instant {
     instant.checked_add(span).or_else(|| instant.checked_add(CENTURY)).unwrap_or(instant)
 }
 
+/// Sleeps until `span` after the time that `quiet_since` returns, which may advance meanwhile.
+pub(crate) async fn sleep_until_quiet(
+    clock: &dyn Clock,
+    span: Duration,
+    quiet_since: impl Fn() -> Instant,
+) {
+    loop {
+        let since = quiet_since();
+        clock.sleep_until(saturating_add(since, span)).await;
+        if quiet_since() == since {
+            return;
+        }
+    }
+}
+
 /// Returns a time so long after `now` that it never comes.
 pub(crate) fn never(now: Instant) -> Instant {
     saturating_add(now, Duration::MAX)

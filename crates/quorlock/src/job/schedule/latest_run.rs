@@ -181,19 +181,19 @@ fn is_unusable_key(error: &NodeError) -> bool {
 pub(super) struct LatestRunStore {
     nodes: Arc<Nodes>,
     key: Keys,
-    time_limit: Duration,
+    spec: LockSpec,
 }
 
 impl LatestRunStore {
     pub(super) fn new(nodes: &Arc<Nodes>, spec: &LockSpec) -> Result<Self, InvalidInput> {
         let key = record_key(&spec.keys, LATEST_RUN_SUFFIX)?;
-        Ok(Self { nodes: Arc::clone(nodes), key, time_limit: spec.time_limit })
+        Ok(Self { nodes: Arc::clone(nodes), key, spec: spec.clone() })
     }
 
     /// Returns the record, if the job has a usable one. Fails if too few nodes reply.
     pub(super) async fn read(&self, now: Timestamp) -> Result<Option<LatestRun>, Vec<NodeError>> {
-        connect_for_lookup(&self.nodes, self.time_limit).await;
-        let found = lookup(&self.nodes, &self.key, self.time_limit).await;
+        connect_for_lookup(&self.nodes, self.spec.time_limit).await;
+        let found = lookup(&self.nodes, &self.key, &self.spec).await;
         let mut failures = found.failures.unwrap_or_default();
         failures.retain(|error| !is_unusable_key(error));
         if self.nodes.len() - failures.len() < self.nodes.quorum() {
@@ -213,7 +213,7 @@ impl LatestRunStore {
     ) -> impl Future<Output = Result<(), Vec<NodeError>>> + use<'_> {
         let record = Arc::new(latest.format(now));
         let within_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
-        send(&self.nodes, Verb::UpdateRecord { within_ms }, &self.key, record, self.time_limit)
+        send(&self.nodes, Verb::UpdateRecord { within_ms }, &self.key, record, &self.spec)
     }
 }
 

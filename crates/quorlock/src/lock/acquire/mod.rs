@@ -1,7 +1,8 @@
 //! Acquires locks by making attempts until one succeeds or the caller's wait timeout expires.
 //!
 //! - [`lock`] makes the first attempt, which is enough for an uncontended lock.
-//!   `retry_loop.rs` makes all later attempts, and finishes the call when its time is up.
+//!   `retry_loop.rs` makes all later attempts, and `last_try.rs` finishes the call when its time is
+//!   up. `probe.rs` withholds attempts from slow nodes.
 //! - [`try_lock`] makes one attempt. If that is denied, `split_vote.rs` determines whether
 //!   another client holds the lock or merely requested it at the same time.
 //! - An `any_of` call accepts any one of several locks. `wait/slots.rs` picks the lock that
@@ -12,11 +13,14 @@
 
 mod attempt;
 mod failure;
+mod last_try;
 mod occupancy;
+mod probe;
 mod retry_loop;
 mod shared_read;
 mod split_vote;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,6 +28,7 @@ use futures::future::Either;
 
 use self::attempt::attempt_direct;
 use self::failure::acquire_error;
+use self::probe::{first_timeout, probe_if_slow};
 use self::retry_loop::wait_and_retry;
 use self::shared_read::{attempt_shared, has_joinable_lock};
 use self::split_vote::{reply_timeout, resolve_split_vote};
@@ -31,7 +36,7 @@ use crate::error::Error;
 use crate::holders::Holder;
 use crate::lock::algorithm::AcquireFailure;
 use crate::lock::client::Client;
-use crate::lock::connect::connect_until;
+use crate::lock::connect::{ConnectDeadline, connect_until};
 use crate::lock::guard::Guard;
 use crate::lock::hold::renewer::AutoRenew;
 use crate::lock::wait::priority::check_for_waiters;
@@ -46,8 +51,8 @@ use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
 
-/// The number of request timeouts that a new handle gets to connect, however short the wait timeout.
-/// That is one for each round trip of the handshake.
+/// The number of request timeouts that a new handle waits for each reply while it connects, however
+/// short the wait timeout. The first reply also needs the round trips of DNS, TCP and TLS.
 const HANDSHAKE_ROUND_TRIPS: u32 = 5;
 
 /// A lock request whose input has been validated.
@@ -116,7 +121,7 @@ pub(crate) async fn lock_or_give_up(
 ) -> Result<Guard, Error> {
     let started = client.nodes.clock.now();
     client.check_open()?;
-    let limit = WaitLimit::new(started, params.wait_for);
+    let mut limit = WaitLimit::new(started, params.wait_for);
     // Read the average round-trip time before the first attempt updates it. A new handle's
     // first attempt is slow, and would be the only sample in the average.
     let round_trip = client.round_trip.average();
@@ -132,12 +137,12 @@ pub(crate) async fn lock_or_give_up(
         }
         return Box::pin(wait_and_retry(client, params, limit, round_trip, None)).await;
     }
-    let first = if client.nodes.are_settled() {
+    let first = if are_ready(client, asked) {
         make_attempt(client, asked, asked.spec.time_limit, started).await
     } else {
-        // Only the first few locks of a handle wait for connections. Boxing this path keeps the
-        // future small for all the others.
-        Box::pin(connect_and_attempt(client, asked, started)).await
+        // Only a few locks wait for connections or slow nodes. Boxing this path keeps the future
+        // small for all the others.
+        Box::pin(prepare_and_attempt(client, asked, &mut limit)).await?
     };
     if let Some(chosen) = chosen {
         chosen.attempt.finish(first.as_ref().ok().map(Guard::weak_held));
@@ -169,28 +174,69 @@ pub(crate) fn make_attempt<'a>(
     }
 }
 
-/// Waits for the first connections of a new handle, then makes the first attempt.
-async fn connect_and_attempt(
+/// Returns whether a first attempt needs neither connections nor precautions for slow nodes.
+fn are_ready(client: &Client, params: &LockParams) -> bool {
+    client.nodes.are_settled()
+        && !client.nodes.are_slow(params.needed(client), params.spec.time_limit)
+}
+
+/// Makes the first attempt of a call whose nodes are connecting or slow. The outer error means that
+/// the handle has been closed.
+async fn prepare_and_attempt(
     client: &Arc<Client>,
     params: &LockParams,
-    started: Instant,
-) -> Result<Guard, AcquireFailure> {
+    limit: &mut WaitLimit,
+) -> Result<Result<Guard, AcquireFailure>, Error> {
+    let clock = &client.nodes.clock;
     let handshake = params.spec.time_limit.saturating_mul(HANDSHAKE_ROUND_TRIPS);
-    let earliest = saturating_add(started, handshake);
-    let end = WaitLimit::new(started, params.wait_for).end().map(|end| end.max(earliest));
-    let is_connected = connect_until(client, params.needed(client), end).await;
-    // If connecting timed out, there are no replies to wait for. The attempt then only collects
-    // each node's error.
-    let time_limit = if is_connected { params.spec.time_limit } else { Duration::ZERO };
-    // Read the clock again, so that the time spent connecting does not shorten the validity.
-    let mut attempted = make_attempt(client, params, time_limit, client.nodes.clock.now()).await;
-    if let Err(AcquireFailure::NoQuorum(failures)) = &mut attempted
-        && !is_connected
-    {
+    let deadline = limit.end().map(|end| ConnectDeadline { end, quiet_for: handshake });
+    if !connect_until(client, params.needed(client), deadline).await {
+        return Ok(attempt_unconnected(client, params).await);
+    }
+    let connected_at = clock.now();
+    let timeout = first_timeout(client, params, *limit, connected_at);
+    let outcome = match client.unless_closed(probe_if_slow(client, params, timeout)).await? {
+        Ok(()) => {
+            // Read the clock again, so that the time spent so far does not shorten the validity.
+            let now = clock.now();
+            let timeout = first_timeout(client, params, *limit, now);
+            let attempt = pin!(make_attempt(client, params, timeout, now));
+            finish_attempt(client, params, timeout, attempt).await?
+        }
+        Err(failure) => Err(failure),
+    };
+    if timeout > params.spec.time_limit && matches!(outcome, Err(AcquireFailure::NoQuorum(_))) {
+        limit.note_no_quorum(connected_at);
+    }
+    Ok(outcome)
+}
+
+/// Makes an attempt after connecting has timed out. There are no replies to wait for, so it only
+/// collects each node's error.
+async fn attempt_unconnected(
+    client: &Arc<Client>,
+    params: &LockParams,
+) -> Result<Guard, AcquireFailure> {
+    let mut outcome = make_attempt(client, params, Duration::ZERO, client.nodes.clock.now()).await;
+    if let Err(AcquireFailure::NoQuorum(failures)) = &mut outcome {
         // Do not blame the healthy nodes, which were given no time to reply.
         failures.retain(|failure| !client.may_grant(failure.node()));
     }
-    attempted
+    outcome
+}
+
+/// Awaits an attempt that has this `timeout`. Closing the handle cancels a long attempt, because
+/// `close` should not have to wait for longer than the request timeout.
+async fn finish_attempt<T>(
+    client: &Client,
+    params: &LockParams,
+    timeout: Duration,
+    attempt: impl Future<Output = T> + Unpin,
+) -> Result<T, Error> {
+    if timeout > params.spec.time_limit {
+        return client.unless_closed(attempt).await;
+    }
+    Ok(attempt.await)
 }
 
 /// Returns whether an immediate attempt at the lock `asked` would overtake waiting calls.

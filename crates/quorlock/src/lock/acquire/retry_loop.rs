@@ -4,27 +4,22 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::join;
-
 use crate::error::Error;
-use crate::holders::Holder;
 use crate::lock::acquire::failure::{acquire_error, check_foreign_key, should_stop_retrying};
-use crate::lock::acquire::{
-    LockParams, choose_slot, describe_call, is_held, make_attempt, try_connected,
-};
+use crate::lock::acquire::last_try::last_try_or_error;
+use crate::lock::acquire::probe::{first_timeout, probe, probe_if_slow};
+use crate::lock::acquire::{LockParams, choose_slot, describe_call, finish_attempt, make_attempt};
 use crate::lock::algorithm::AcquireFailure;
 use crate::lock::client::Client;
 use crate::lock::guard::Guard;
 use crate::lock::wait::Waiter;
 use crate::lock::wait::timing::{Pacing, Timing, WaitLimit, backoff_unit, straggler_timeout};
+use crate::lock::wait::waiter_keys::Caller;
 use crate::quorum::notice::QueueId;
 use crate::quorum::repeat::StaleRetry;
 use crate::quorum::retry::Retry;
-use crate::runtime::clock::{saturating_add, sleep};
+use crate::runtime::clock::saturating_add;
 
-/// How many round trips the nodes are given to report who holds the lock, even if that exceeds the
-/// caller's wait timeout.
-const REPORT_ROUND_TRIPS: u32 = 2;
 /// How many attempts in a row must find a key without an expiry before the call gives up. A client that
 /// locks with `SETNX` and then `EXPIRE` leaves such a key for a round trip.
 const FOREIGN_KEY_ATTEMPTS: u8 = 10;
@@ -47,108 +42,266 @@ pub(super) async fn wait_and_retry(
     round_trip: Duration,
     first: Option<AcquireFailure>,
 ) -> Result<Guard, Error> {
-    let clock = &client.nodes.clock;
-    let time_limit = params.spec.time_limit;
-    let mut pacing = Pacing {
-        limit,
-        delays: client.settings.retry.delays(round_trip, &client.entropy),
-        entropy: &client.entropy,
-        backoff_unit: backoff_unit(round_trip),
-        is_untried: first.is_none(),
-        has_default_retry: client.settings.retry == Retry::DEFAULT,
-    };
-    let started = limit.started();
-    let caller = describe_call(client, params, started);
-    let mut waiter = None;
-    let mut has_failed_before = false;
-    let mut longest = time_limit;
-    let mut foreign_attempts = 0;
-    let mut failure = first.unwrap_or(AcquireFailure::UNKNOWN_HOLDER);
-    if !failure.is_denied() {
-        // The wait timeout may be too short for the loop to get past stale connections.
-        let retry = StaleRetry { timeout: time_limit, ..params.stale_retry(client) };
-        let again = || attempt_again(client, params, None, false, time_limit, clock.now());
-        failure = match Box::pin(retry.after(failure, again)).await {
-            Ok(guard) => return Ok(guard),
-            Err(failure) => failure,
-        };
+    let caller = describe_call(client, params, limit.started());
+    let mut call = Call::new(client, params, &caller, limit, round_trip, first);
+    // Rare and brief steps are boxed to keep the call small while it waits.
+    if call.pacing.is_untried {
+        Box::pin(call.probe_before_queueing()).await?;
+    }
+    if !call.failure.is_denied()
+        && let Some(guard) = Box::pin(call.get_past_stale_connections()).await
+    {
+        return Ok(guard);
     }
     loop {
-        if should_stop_retrying(client, params, &failure, &mut pacing.limit) {
-            return Err(acquire_error(client, params, failure, Duration::ZERO));
+        if should_stop_retrying(client, params, &call.failure, &mut call.pacing.limit) {
+            return Err(call.take_error());
         }
-        let is_foreign = matches!(failure, AcquireFailure::ForeignKey(_));
-        let timing = pacing.plan(clock.now(), failure.is_denied() || is_foreign);
+        let timing = call.plan();
         if timing.is_over {
-            drop(waiter);
-            return Box::pin(last_try_or_error(client, params, failure, started, timing.latest))
-                .await;
+            call.waiter = None;
+            let failure = call.take_failure();
+            let last_try =
+                last_try_or_error(client, params, failure, limit.started(), timing.latest);
+            return Box::pin(last_try).await;
         }
-        let poll_at = saturating_add(clock.now(), timing.poll).min(timing.latest);
-        let check_until = if foreign_attempts == 0 {
-            poll_at
-        } else {
-            saturating_add(clock.now(), time_limit).min(timing.latest)
-        };
-        match check_foreign_key(client, params, &mut failure, check_until).await {
-            Some(Error::ForeignKey { failures, .. }) => {
-                failure = AcquireFailure::ForeignKey(failures)
-            }
-            Some(error) => return Err(error),
-            None => {}
-        }
-        let free = if let AcquireFailure::ForeignKey(_) = failure {
-            // The calls behind this one would otherwise make their attempts one after the other.
-            waiter = None;
-            foreign_attempts += 1;
-            if foreign_attempts == FOREIGN_KEY_ATTEMPTS {
-                return Err(acquire_error(client, params, failure, Duration::ZERO));
-            }
-            let next = saturating_add(clock.now(), FOREIGN_KEY_PAUSE).min(timing.latest);
-            client.unless_closed(clock.sleep_until(next)).await?;
-            None
-        } else if let AcquireFailure::Denied { by, .. } = failure {
-            foreign_attempts = 0;
-            has_failed_before = false;
-            let waiter = waiter.get_or_insert_with(|| Waiter::new(&caller));
-            wait_for_turn(client, waiter, &timing, by).await?
-        } else {
-            // A call that keeps missing a quorum must not hold up the calls behind it. It
-            // regains its position if it joins the queue again.
-            if std::mem::replace(&mut has_failed_before, true) {
-                waiter = None;
-            }
-            client.unless_closed(clock.sleep_until(poll_at)).await?;
-            // A call that is still queued would delay each call behind it in turn.
-            if waiter.is_none() {
-                Box::pin(wait_for_nodes(client, params, &mut pacing.limit)).await?;
-            }
-            let left = pacing.limit.left_without_quorum(clock.now());
-            longest = longest_attempt(client, params).min(left).max(time_limit);
-            None
-        };
+        let free = call.pause(&timing).await?;
         client.check_open()?;
-        let now = clock.now();
-        // Near the end of the wait timeout, an attempt gets only the remaining time. The first
-        // one gets the full time, because the call has no other result to report.
-        let time = if pacing.is_untried { time_limit } else { pacing.limit.cut(longest, now) };
-        // Slow nodes may be needed for a quorum, so never give up on them twice in a row.
-        let may_hurry = failure.is_prompt_denial() && now < timing.latest;
-        // Boxed to keep the call small while it waits.
-        let attempt = Box::pin(attempt_again(client, params, free, may_hurry, time, now));
-        // `close` should not have to wait for longer than the request timeout.
-        let outcome =
-            if time > time_limit { client.unless_closed(attempt).await? } else { attempt.await };
-        match outcome {
-            Ok(guard) => return Ok(guard),
-            // The nodes had too little time, so the previous failure says more.
-            Err(AcquireFailure::NoQuorum(_)) if time < time_limit => {}
-            Err(new) => failure = new,
+        if let Some(guard) = Box::pin(call.attempt(free, &timing)).await? {
+            return Ok(guard);
         }
-        if time > time_limit && matches!(failure, AcquireFailure::NoQuorum(_)) {
-            pacing.limit.note_no_quorum(now);
+    }
+}
+
+/// The state of a call between its attempts.
+struct Call<'a> {
+    client: &'a Arc<Client>,
+    params: &'a LockParams,
+    caller: &'a Caller<'a>,
+    pacing: Pacing<'a>,
+    /// The call's position in the queues, if it has one.
+    waiter: Option<Waiter<'a>>,
+    /// Why the latest attempt failed.
+    failure: AcquireFailure,
+    /// Whether that attempt timed out. Its late replies have yet to show that the nodes are slow.
+    has_timed_out: bool,
+    /// Whether the call has missed a quorum since it was last denied.
+    has_failed_before: bool,
+    /// The number of attempts in a row that have found a key without an expiry.
+    foreign_attempts: u8,
+}
+
+impl<'a> Call<'a> {
+    fn new(
+        client: &'a Arc<Client>,
+        params: &'a LockParams,
+        caller: &'a Caller<'a>,
+        limit: WaitLimit,
+        round_trip: Duration,
+        first: Option<AcquireFailure>,
+    ) -> Self {
+        let pacing = Pacing {
+            limit,
+            delays: client.settings.retry.delays(round_trip, &client.entropy),
+            entropy: &client.entropy,
+            backoff_unit: backoff_unit(round_trip),
+            is_untried: true,
+            has_default_retry: client.settings.retry == Retry::DEFAULT,
+        };
+        let mut call = Self {
+            client,
+            params,
+            caller,
+            pacing,
+            waiter: None,
+            failure: AcquireFailure::UNKNOWN_HOLDER,
+            has_timed_out: false,
+            has_failed_before: false,
+            foreign_attempts: 0,
+        };
+        if let Some(failure) = first {
+            call.note_failure(failure, limit.started(), params.spec.time_limit);
         }
-        pacing.is_untried = false;
+        call
+    }
+
+    /// Keeps a call that could not use its turn out of the queue, where others would wait for it.
+    async fn probe_before_queueing(&mut self) -> Result<(), Error> {
+        let Self { client, params, .. } = *self;
+        let start = self.now();
+        let timeout = self.next_timeout(start);
+        if let Err(failure) = client.unless_closed(probe_if_slow(client, params, timeout)).await? {
+            self.note_failure(failure, start, timeout);
+        }
+        Ok(())
+    }
+
+    /// Repeats the first attempt if it has failed on stale connections. The wait timeout may be too
+    /// short for the loop to get past them.
+    async fn get_past_stale_connections(&mut self) -> Option<Guard> {
+        let Self { client, params, .. } = *self;
+        let timeout = params.spec.time_limit;
+        let retry = StaleRetry { timeout, ..params.stale_retry(client) };
+        let again = || async {
+            probe_if_slow(client, params, timeout).await?;
+            attempt_again(client, params, None, false, timeout, client.nodes.clock.now()).await
+        };
+        match retry.after(self.take_failure(), again).await {
+            Ok(guard) => return Some(guard),
+            Err(failure) => self.failure = failure,
+        }
+        self.has_timed_out &= !self.failure.is_denied();
+        None
+    }
+
+    fn plan(&mut self) -> Timing {
+        let is_foreign = matches!(self.failure, AcquireFailure::ForeignKey(_));
+        self.pacing.plan(self.now(), self.failure.is_denied() || is_foreign)
+    }
+
+    /// Waits until the next attempt is due. For `any_of`, returns the index of a lock that seemed free.
+    async fn pause(&mut self, timing: &Timing) -> Result<Option<usize>, Error> {
+        self.detect_foreign_key(timing).await?;
+        match self.failure {
+            AcquireFailure::Denied { by, .. } => {
+                self.foreign_attempts = 0;
+                self.has_failed_before = false;
+                let waiter = self.waiter.get_or_insert_with(|| Waiter::new(self.caller));
+                return wait_for_turn(self.client, waiter, timing, by).await;
+            }
+            AcquireFailure::ForeignKey(_) => self.pause_for_foreign_key(timing).await?,
+            _ => Box::pin(self.pause_without_quorum(timing)).await?,
+        }
+        Ok(None)
+    }
+
+    /// Replaces a denial if its rollback reveals keys without an expiry.
+    async fn detect_foreign_key(&mut self, timing: &Timing) -> Result<(), Error> {
+        let timeout =
+            if self.foreign_attempts == 0 { timing.poll } else { self.params.spec.time_limit };
+        let end = saturating_add(self.now(), timeout).min(timing.latest);
+        match check_foreign_key(self.client, self.params, &mut self.failure, end).await {
+            Some(Error::ForeignKey { failures, .. }) => {
+                self.failure = AcquireFailure::ForeignKey(failures);
+                Ok(())
+            }
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
+    }
+
+    async fn pause_for_foreign_key(&mut self, timing: &Timing) -> Result<(), Error> {
+        // The calls behind this one would otherwise make their attempts one after the other.
+        self.waiter = None;
+        self.foreign_attempts += 1;
+        if self.foreign_attempts == FOREIGN_KEY_ATTEMPTS {
+            return Err(self.take_error());
+        }
+        self.sleep(FOREIGN_KEY_PAUSE, timing).await
+    }
+
+    async fn pause_without_quorum(&mut self, timing: &Timing) -> Result<(), Error> {
+        // A call that keeps missing a quorum must not hold up the calls behind it. It regains its
+        // position if it joins the queue again.
+        if self.has_failed_before || self.client.nodes.are_too_slow_for(&self.params.spec) {
+            self.waiter = None;
+        }
+        self.has_failed_before = true;
+        // A timeout has already spaced the requests. The default delay would add several more round
+        // trips, which are long on a slow link.
+        if !(self.has_timed_out && timing.has_default_retry) {
+            self.sleep(timing.poll, timing).await?;
+        }
+        // A call that is still queued would delay each call behind it in turn.
+        if self.waiter.is_none() {
+            wait_for_nodes(self.client, self.params, &mut self.pacing.limit).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes an attempt, unless a probe shows that it would time out. Returns `None` if either fails.
+    async fn attempt(
+        &mut self,
+        free: Option<usize>,
+        timing: &Timing,
+    ) -> Result<Option<Guard>, Error> {
+        let Self { client, params, .. } = *self;
+        let start = self.now();
+        let timeout = self.next_timeout(start);
+        let probed = if self.has_timed_out && timeout <= params.spec.time_limit {
+            client.unless_closed(Box::pin(probe(client, params, timeout))).await?
+        } else {
+            client.unless_closed(probe_if_slow(client, params, timeout)).await?
+        };
+        if let Err(failure) = probed {
+            self.note_failure(failure, start, timeout);
+            return Ok(None);
+        }
+        let start = self.now();
+        let timeout = self.next_timeout(start);
+        // The nodes that reply last may be needed for a quorum, so never give up on them twice in a row.
+        let may_hurry = self.failure.is_prompt_denial() && start < timing.latest;
+        let attempt = pin!(attempt_again(client, params, free, may_hurry, timeout, start));
+        match finish_attempt(client, params, timeout, attempt).await? {
+            Ok(guard) => return Ok(Some(guard)),
+            Err(failure) => self.note_failure(failure, start, timeout),
+        }
+        Ok(None)
+    }
+
+    /// Returns the timeout of an attempt that starts at `now`.
+    fn next_timeout(&self, now: Instant) -> Duration {
+        let limit = self.pacing.limit;
+        if self.pacing.is_untried {
+            return first_timeout(self.client, self.params, limit, now);
+        }
+        let nodes = &self.client.nodes;
+        let spec = &self.params.spec;
+        let longest = if self.has_timed_out {
+            nodes.timeout_when_slow(spec)
+        } else {
+            nodes.reply_timeout(spec)
+        };
+        let longest = longest.min(limit.peek_left_without_quorum(now)).max(spec.time_limit);
+        // Near the end of the wait timeout, an attempt gets only the remaining time.
+        limit.cut(longest, now)
+    }
+
+    /// Records the failure of an attempt or probe that began at `start`, with this `timeout`.
+    fn note_failure(&mut self, failure: AcquireFailure, start: Instant, timeout: Duration) {
+        let time_limit = self.params.spec.time_limit;
+        let has_no_quorum = matches!(failure, AcquireFailure::NoQuorum(_));
+        self.pacing.is_untried = false;
+        self.has_timed_out = has_no_quorum && self.now() >= saturating_add(start, time_limit);
+        if has_no_quorum && timeout > time_limit {
+            self.pacing.limit.note_no_quorum(start);
+        }
+        // If the nodes had too little time, the previous failure says more.
+        if !has_no_quorum || timeout >= time_limit {
+            self.failure = failure;
+        }
+    }
+
+    fn take_failure(&mut self) -> AcquireFailure {
+        std::mem::replace(&mut self.failure, AcquireFailure::UNKNOWN_HOLDER)
+    }
+
+    fn take_error(&mut self) -> Error {
+        acquire_error(self.client, self.params, self.take_failure(), Duration::ZERO)
+    }
+
+    /// Sleeps for `span`, but not beyond the latest time for the next attempt.
+    fn sleep(
+        &self,
+        span: Duration,
+        timing: &Timing,
+    ) -> impl Future<Output = Result<(), Error>> + use<'a> {
+        let end = saturating_add(self.now(), span).min(timing.latest);
+        self.client.unless_closed(self.client.nodes.clock.sleep_until(end))
+    }
+
+    fn now(&self) -> Instant {
+        self.client.nodes.clock.now()
     }
 }
 
@@ -164,19 +317,6 @@ async fn wait_for_nodes(
     // Stop halfway to the wait timeout, so that the call's error describes a recent attempt.
     let end = saturating_add(now, (left / 2).min(DISCONNECTED_POLL));
     client.unless_closed(client.nodes.wait_for_recovery(params.needed(client), end)).await
-}
-
-/// Returns how long an attempt may take once the call has missed a quorum.
-///
-/// A single server gets all the time that the algorithm allows, in case it is merely slow. With
-/// several nodes or a group, that could exceed a third of another client's TTL, and so create two
-/// holders (A6).
-fn longest_attempt(client: &Client, params: &LockParams) -> Duration {
-    let is_single_server = matches!(&client.nodes.list[..], [node] if !node.can_fail_over());
-    if is_single_server && client.settings.time_limit.is_none() {
-        return params.spec.validity.third();
-    }
-    params.spec.time_limit
 }
 
 /// Makes an attempt after a wait. For `any_of`, `free` is the index of a lock that seemed free.
@@ -225,77 +365,4 @@ async fn wait_for_turn(
     };
     // Pass a reference, because each nested `async fn` would store another copy of the future.
     client.unless_closed(pin!(turn)).await
-}
-
-/// Finishes a call that began at `started`: waits until its wait timeout expires at `end`, and
-/// then usually returns an error.
-///
-/// If the lock was denied but no client holds it, the denial came from a split vote. The call
-/// then makes one last try, which resolves the split vote and may still acquire the lock.
-async fn last_try_or_error(
-    client: &Arc<Client>,
-    params: &LockParams,
-    mut failure: AcquireFailure,
-    started: Instant,
-    end: Instant,
-) -> Result<Guard, Error> {
-    let clock = &client.nodes.clock;
-    let mut found = Vec::new();
-    if failure.is_denied() {
-        let foreign =
-            check_foreign_key(client, params, &mut failure, report_deadline(client, params, end));
-        // Run both queries concurrently, so that the caller waits for only one round trip.
-        match join(foreign, holders_at(client, params, end)).await {
-            (Some(error), _) => return Err(error),
-            (None, holders) => found = holders,
-        }
-    }
-    client.unless_closed(clock.sleep_until(end)).await?;
-    if failure.is_denied() && params.locks().iter().any(|lock| !is_held(lock, &found)) {
-        if let Some(guard) = try_connected(client, params).await? {
-            return Ok(guard);
-        }
-        found = holders_for_error(client, params, clock.now()).await;
-    }
-    let waited = clock.now().saturating_duration_since(started);
-    let mut error = acquire_error(client, params, failure, waited);
-    if let Error::Held { holders, .. } = &mut error {
-        *holders = found;
-    }
-    Err(error)
-}
-
-/// Returns the deadline for the nodes to report whose keys caused a denial. This is the end of
-/// the wait timeout (`end`), or later if that would leave the nodes no time to reply.
-fn report_deadline(client: &Client, params: &LockParams, end: Instant) -> Instant {
-    let timeout = backoff_unit(client.round_trip.average().saturating_mul(REPORT_ROUND_TRIPS));
-    // Never allow more than this lock's request timeout. The average can exceed it if it was
-    // measured while the nodes were slow, by locks with a much longer TTL and request timeout.
-    let timeout = timeout.min(params.spec.time_limit);
-    saturating_add(client.nodes.clock.now(), timeout).max(end)
-}
-
-/// Returns the holders of the lock shortly before the time `end`.
-///
-/// The call stops waiting early by an estimate of the round trip. If the nodes reply much sooner,
-/// they are asked again, because the holder may leave in the time that remains.
-async fn holders_at(client: &Client, params: &LockParams, end: Instant) -> Vec<Holder> {
-    let clock = &client.nodes.clock;
-    let asked = clock.now();
-    let holders = holders_for_error(client, params, end).await;
-    let now = clock.now();
-    let round_trip = backoff_unit(now.saturating_duration_since(asked));
-    let spare = end.saturating_duration_since(now).saturating_sub(round_trip);
-    if spare.is_zero() || client.unless_closed(sleep(&**clock, spare)).await.is_err() {
-        return holders;
-    }
-    holders_for_error(client, params, end).await
-}
-
-/// Returns the holders of the lock for [`Error::Held`], or an empty list if the nodes do not
-/// report them in time.
-async fn holders_for_error(client: &Client, params: &LockParams, end: Instant) -> Vec<Holder> {
-    let end = report_deadline(client, params, end);
-    let holders = client.unless_closed(client.holders_by(&params.spec, end)).await;
-    holders.and_then(|it| it).map(|holders| holders.by_quorum).unwrap_or_default()
 }

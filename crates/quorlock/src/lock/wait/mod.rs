@@ -98,6 +98,10 @@ impl<'a> Waiter<'a> {
                 Turn::Oldest => true,
                 Turn::AmongTheOldest => false,
             };
+            if self.contender.is_none() && caller.nodes.are_too_slow_for(caller.spec) {
+                // Other clients would wait for a call that cannot use its turn.
+                return None;
+            }
             let new = || Box::new(Contender::new(caller, local));
             let contender = self.contender.get_or_insert_with(new);
             if let Some(node) = denied_by.take() {

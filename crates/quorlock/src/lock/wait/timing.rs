@@ -195,16 +195,22 @@ impl WaitLimit {
         self.left_without_quorum(now) > span
     }
 
-    /// Returns how much longer the call waits if it keeps missing a quorum.
+    /// Records that the call has no quorum, and returns how much longer it waits for one.
     pub(crate) fn left_without_quorum(&mut self, now: Instant) -> Duration {
-        let since = self.note_no_quorum(now);
+        self.note_no_quorum(now);
+        self.peek_left_without_quorum(now)
+    }
+
+    /// Returns how much longer the call would wait if it had no quorum from `now` on.
+    pub(crate) fn peek_left_without_quorum(&self, now: Instant) -> Duration {
+        let since = self.failing_since.unwrap_or(now);
         self.left(now)
             .unwrap_or_else(|| NO_QUORUM_LIMIT.saturating_sub(now.saturating_duration_since(since)))
     }
 
-    /// Records that the call had no quorum at `at`, and returns since when it has had none.
-    pub(crate) fn note_no_quorum(&mut self, at: Instant) -> Instant {
-        *self.failing_since.get_or_insert(at)
+    /// Records that the call had no quorum at `at`.
+    pub(crate) fn note_no_quorum(&mut self, at: Instant) {
+        self.failing_since.get_or_insert(at);
     }
 
     fn left(&self, now: Instant) -> Option<Duration> {

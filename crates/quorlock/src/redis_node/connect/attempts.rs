@@ -59,6 +59,12 @@ pub(super) async fn first_of_attempts(dialer: &Dialer) -> Result<Dialed, Failure
             }
             () = node.clock.sleep_until(report_at.min(give_up_at)) => {
                 let now = node.clock.now();
+                if let Some(due) = first_attempt_due(dialer)
+                    && now < due.min(give_up_at)
+                {
+                    report_at = due;
+                    continue;
+                }
                 let failure = attempts.timeout_failure(now);
                 if now >= give_up_at {
                     return Err(failure);
@@ -75,6 +81,15 @@ pub(super) async fn first_of_attempts(dialer: &Dialer) -> Result<Dialed, Failure
             }
         }
     }
+}
+
+/// Returns when a handle's first attempt is overdue. Calls are waiting for it, and would fail if it
+/// were reported, so its timeout counts from the latest reply.
+fn first_attempt_due(dialer: &Dialer) -> Option<Instant> {
+    if dialer.node.is_settled() {
+        return None;
+    }
+    Some(saturating_add(dialer.first_attempt_heard_at()?, CONNECT_TIMEOUT))
 }
 
 /// Waits for `delay` after a failure, or less if reconnecting is urgent. `latest` is when the
@@ -104,8 +119,14 @@ async fn next_attempt_due(
     tokio::select! {
         biased;
         () = replies_stop(node, running) => {}
-        () = node.urgently(|urgency| urgency.critical_at.max(relaxed_at(urgency, latest))) => {}
+        () = lock_cannot_wait(node, latest) => {}
     }
+}
+
+/// Resolves when a lock that is about to expire can no longer wait for a reply that has been awaited
+/// `since` this time. Even then, a connection that has just opened gets time to reply.
+pub(super) async fn lock_cannot_wait(node: &NodeCore, since: Instant) {
+    node.urgently(|urgency| urgency.critical_at.max(relaxed_at(urgency, since))).await;
 }
 
 /// Resolves when none of the `running` attempts is receiving replies.

@@ -15,17 +15,35 @@ pub(crate) struct Progress {
     pub(super) started: Instant,
     pub(super) abort: Abort,
     route: Mutex<Option<Arc<Route>>>,
+    /// When the stream opened. That is not a reply, because a frozen server accepts connections too.
+    opened_at: Mutex<Option<Instant>>,
     replied_at: Mutex<Option<Instant>>,
 }
 
 impl Progress {
     pub(super) fn new(started: Instant) -> Self {
         let abort = Abort::default();
-        Self { started, abort, route: Mutex::new(None), replied_at: Mutex::new(None) }
+        Self {
+            started,
+            abort,
+            route: Mutex::new(None),
+            opened_at: Mutex::new(None),
+            replied_at: Mutex::new(None),
+        }
     }
 
     pub(super) fn note_route(&self, route: &Arc<Route>) {
         *lock(&self.route) = Some(Arc::clone(route));
+    }
+
+    pub(super) fn note_open(&self, now: Instant) {
+        *lock(&self.opened_at) = Some(now);
+    }
+
+    /// Returns when the attempt last heard from the server.
+    pub(super) fn heard_at(&self) -> Option<Instant> {
+        let opened_at = *lock(&self.opened_at);
+        opened_at.max(*lock(&self.replied_at))
     }
 
     pub(super) fn note_reply(&self, now: Instant) {

@@ -7,10 +7,11 @@
 //!
 //! If a reply arrives after all, the silence was a *false alarm*. A slow node would cause one with
 //! every request, so a connection that has proved to be slow gets a grace period until it replies
-//! promptly again. The grace ends early if a held lock cannot afford it.
+//! promptly again. Every wait ends early if a held lock cannot afford it.
 
 use std::time::{Duration, Instant};
 
+use crate::redis_node::connect::attempts::lock_cannot_wait;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::session::Doubt;
 use crate::redis_node::protocol::values::words;
@@ -89,12 +90,23 @@ impl<'a> SilenceDetector<'a> {
                 continue;
             }
             let timeout = self.timeout();
-            if self.stays_quiet(timeout).await {
+            if self.times_out(timeout).await {
                 self.ping();
-                if self.stays_quiet(timeout).await {
+                if self.times_out(timeout).await {
                     return;
                 }
             }
+        }
+    }
+
+    /// Like [`stays_quiet`](Self::stays_quiet), but does not let a lock expire. `timeout` may be that
+    /// of another lock, with a much longer TTL.
+    async fn times_out(&self, timeout: Duration) -> bool {
+        let before = self.node.replies();
+        tokio::select! {
+            biased;
+            is_quiet = self.stays_quiet(timeout) => is_quiet,
+            () = lock_cannot_wait(self.node, self.node.clock.now()) => self.node.replies() == before,
         }
     }
 
@@ -137,6 +149,7 @@ impl<'a> SilenceDetector<'a> {
         tokio::select! {
             biased;
             () = self.node.sleep(self.timeout()) => false,
+            () = lock_cannot_wait(self.node, self.node.clock.now()) => false,
             _ = self.pipeline.ask(words(&["PING"])) => true,
         }
     }

@@ -151,7 +151,7 @@ impl NodeCore {
         }
     }
 
-    /// Reports whether these replies show that the node has started or stopped failing.
+    /// Times these replies, and reports whether they show that the node has started or stopped failing.
     fn observe_replies(&self, arrived: &[(InFlight, Outcome)]) {
         let now = self.clock.now();
         let mut state = lock(&self.state);
@@ -217,9 +217,6 @@ impl NodeCore {
         let mut dropped = 0;
         let mut state = lock(&self.state);
         if let Some(session) = state.link.session(origin) {
-            if session.lateness.is_some() {
-                session.time_replies(arrived, self.clock.now());
-            }
             session.received += arrived.len() as u64;
             if let Some((last, _)) = arrived.last() {
                 session.worked_at = session.worked_at.max(last.to.request().asked);

@@ -1,17 +1,19 @@
-//! Decides from a connected node's replies when it starts and stops failing requests.
+//! Decides from a connected node's replies whether it is slow, and when it starts and stops failing
+//! requests.
 //!
-//! This never affects a lock. Every reply counts, including those that
-//! arrive after a quorum has decided the round.
+//! Every reply counts, including those that arrive after a quorum has decided the round.
 
 use std::time::{Duration, Instant};
 
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::quorum::message::{NodeRequest, Reply, Verb};
+use crate::quorum::node::STALE_AFTER;
 use crate::resources::Keys;
+use crate::runtime::clock::saturating_add;
 
 /// How long replies must stay late or missing to count as a problem. A single batch of them may
 /// come from a pause of this process, or from a connection that is replaced right away.
-const MIN_SLOW_PERIOD: Duration = Duration::from_secs(1);
+const REPORT_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) enum HealthChange {
     Failing(Failure),
@@ -23,7 +25,23 @@ pub(super) enum HealthChange {
 pub(super) struct Health {
     problem: Option<Problem>,
     /// When the first of the current series of late or missing replies was seen.
-    slow_since: Option<Instant>,
+    unanswered_since: Option<Instant>,
+    latest: Option<RoundTrip>,
+}
+
+/// The time that the node took to reply to one request, or to a login.
+#[derive(Clone, Copy)]
+pub(super) struct RoundTrip {
+    ended: Instant,
+    length: Duration,
+    is_late: bool,
+}
+
+impl RoundTrip {
+    pub(super) fn new(asked: Instant, timeout: Duration, now: Instant) -> Self {
+        let length = now.saturating_duration_since(asked);
+        Self { ended: now, length, is_late: length > timeout }
+    }
 }
 
 impl Health {
@@ -33,9 +51,23 @@ impl Health {
         self.problem = None;
     }
 
-    /// Returns whether the latest reply was late or missing.
-    pub(super) fn is_slow(&self) -> bool {
-        self.slow_since.is_some()
+    /// Returns whether the latest reply took longer than `timeout`.
+    pub(super) fn is_slow(&self, timeout: Duration) -> bool {
+        self.latest.is_some_and(|it| it.length > timeout)
+    }
+
+    /// Returns the failure for a request that has timed out, which says so if the node is slow.
+    pub(super) fn timeout_failure(&self, now: Instant) -> Failure {
+        let recent = self.latest.filter(|it| now < saturating_add(it.ended, STALE_AFTER));
+        let Some(late) = recent.filter(|it| it.is_late) else {
+            return NodeErrorKind::NoAnswer.into();
+        };
+        let why = format!("slow, its latest reply took {} ms", late.length.as_millis());
+        Failure::with_source(NodeErrorKind::NoAnswer, Cause::SlowReplies.described_as(why))
+    }
+
+    pub(super) fn note_round_trip(&mut self, round_trip: RoundTrip) {
+        self.latest = Some(round_trip);
     }
 
     pub(super) fn note_reply(
@@ -44,18 +76,26 @@ impl Health {
         reply: &Reply,
         now: Instant,
     ) -> Option<HealthChange> {
-        let operation = Operation::of(request.verb)?;
-        if let Reply::Failed(failure) = reply {
-            if failure.kind() == NodeErrorKind::Disconnected {
-                return self.note_slow(request, failure, now);
-            }
-            return self.note_failure(request, failure);
+        let round_trip = RoundTrip::new(request.asked, request.time_limit, now);
+        let is_lost =
+            matches!(reply, Reply::Failed(it) if it.kind() == NodeErrorKind::Disconnected);
+        // The age of a request that may have been resent is not the time that the node took.
+        let is_timed = !request.verb.needs_confirmation();
+        if is_timed && !is_lost {
+            self.note_round_trip(round_trip);
         }
-        if now.saturating_duration_since(request.asked) > request.time_limit {
-            return self.note_slow(request, &NodeErrorKind::NoAnswer.into(), now);
+        let operation = Operation::of(request.verb)?;
+        match reply {
+            Reply::Failed(failure) if !is_lost => return self.note_failure(request, failure),
+            _ if !is_timed && (is_lost || round_trip.is_late) => return None,
+            Reply::Failed(failure) => return self.note_unanswered(request, failure, now),
+            _ if round_trip.is_late => {
+                return self.note_unanswered(request, &NodeErrorKind::NoAnswer.into(), now);
+            }
+            _ => {}
         }
         if operation != Operation::Release {
-            self.slow_since = None;
+            self.unanswered_since = None;
         }
         self.problem.take_if(|problem| problem.is_disproved(operation, request, reply))?;
         Some(HealthChange::Recovered)
@@ -82,18 +122,14 @@ impl Health {
         Some(HealthChange::Failing(failure.clone()))
     }
 
-    fn note_slow(
+    fn note_unanswered(
         &mut self,
         request: &NodeRequest,
         failure: &Failure,
         now: Instant,
     ) -> Option<HealthChange> {
-        // These requests are resent, so their age is not the time that the node took.
-        if request.verb.needs_confirmation() {
-            return None;
-        }
-        let since = *self.slow_since.get_or_insert(now);
-        if request.asked.saturating_duration_since(since) < MIN_SLOW_PERIOD {
+        let since = *self.unanswered_since.get_or_insert(now);
+        if request.asked.saturating_duration_since(since) < REPORT_DELAY {
             return None;
         }
         self.note_failure(request, failure)

@@ -5,13 +5,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::error::{Cause, Failure, NodeErrorKind};
+use crate::error::Failure;
 use crate::observe::Event;
 use crate::quorum::node::{CONNECT_TIMEOUT, STALE_AFTER};
-use crate::redis_node::core::session::{Doubt, Lateness, Session};
+use crate::redis_node::core::health::RoundTrip;
+use crate::redis_node::core::session::Doubt;
 use crate::redis_node::core::{Link, NodeCore, NodeState};
-use crate::redis_node::protocol::reply::Outcome;
-use crate::redis_node::wire::in_flight::InFlight;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
@@ -27,19 +26,15 @@ impl NodeCore {
         lock(&self.state).session().map_or(Duration::ZERO, |session| session.time_limit)
     }
 
-    /// Records that a request has timed out, and returns its failure.
-    pub(crate) fn note_timeout(&self) -> Failure {
-        let now = self.clock.now();
-        if let Link::Up(session) = &mut lock(&self.state).link
-            && let Lateness::Measured { at, round_trip } =
-                *session.lateness.get_or_insert(Lateness::Unknown)
-            && now < saturating_add(at, STALE_AFTER)
-        {
-            let why = format!("slow, its latest reply took {} ms", round_trip.as_millis());
-            let why = Cause::SlowReplies.described_as(why);
-            return Failure::with_source(NodeErrorKind::NoAnswer, why);
-        }
-        NodeErrorKind::NoAnswer.into()
+    /// Returns the failure for a request that has timed out.
+    pub(crate) fn timeout_failure(&self) -> Failure {
+        lock(&self.state).health.timeout_failure(self.clock.now())
+    }
+
+    /// Records the reply to a login that was sent at `asked`. `timeout` is the request timeout.
+    pub(crate) fn note_login(&self, asked: Instant, timeout: Duration) {
+        let round_trip = RoundTrip::new(asked, timeout, self.clock.now());
+        lock(&self.state).health.note_round_trip(round_trip);
     }
 
     /// Asks the connection task to treat the connection as silent.
@@ -67,8 +62,8 @@ impl NodeCore {
         true
     }
 
-    pub(crate) fn is_slow(&self) -> bool {
-        lock(&self.state).health.is_slow()
+    pub(crate) fn is_slow(&self, timeout: Duration) -> bool {
+        lock(&self.state).health.is_slow(timeout)
     }
 
     pub(crate) fn had_stale_connection(&self) -> bool {
@@ -144,20 +139,5 @@ impl NodeCore {
             self.report_eligibility(None, &eligibility);
             self.report_eviction(None, eviction_policy.as_deref());
         }
-    }
-}
-
-impl Session {
-    /// Measures the round trip of the newest request in `arrived`.
-    #[cold]
-    pub(super) fn time_replies(&mut self, arrived: &[(InFlight, Outcome)], now: Instant) {
-        // A release may have waited in the outbox.
-        let Some((newest, _)) = arrived.iter().rfind(|(sent, _)| sent.release.is_none()) else {
-            return;
-        };
-        let request = newest.to.request();
-        let round_trip = now.saturating_duration_since(request.asked);
-        let is_late = round_trip >= request.time_limit;
-        self.lateness = is_late.then_some(Lateness::Measured { at: now, round_trip });
     }
 }

@@ -46,17 +46,6 @@ pub(crate) enum Doubt {
     Replaced,
 }
 
-/// What the replies have shown since a request timed out.
-#[derive(Clone, Copy)]
-pub(super) enum Lateness {
-    Unknown,
-    /// The latest reply arrived `at` this time, and was late.
-    Measured {
-        at: Instant,
-        round_trip: Duration,
-    },
-}
-
 /// The current connection to a node, with its request counters and the latest node check.
 ///
 /// A session exists only inside the node's state, so all of its methods run under the mutex.
@@ -86,8 +75,6 @@ pub(super) struct Session {
     pub(super) doubt: Option<Doubt>,
     /// The failure of all new requests while the connection is silent (invariant 6).
     pub(super) silence: Option<Failure>,
-    /// Set from a timeout until a reply arrives in time. Replies are timed only in that period.
-    pub(super) lateness: Option<Lateness>,
     /// The longest timeout of any request queued on this connection.
     pub(super) time_limit: Duration,
 }
@@ -122,7 +109,6 @@ impl Session {
             worked_at: now,
             doubt: None,
             silence: None,
-            lateness: None,
             time_limit: Duration::ZERO,
         }
     }

@@ -85,7 +85,9 @@ async fn ask_without_timeout(
         }
     }
     let mut contact = Contact::open(group, endpoint, abort).await?;
+    group.note_witness_heard();
     let answer = contact.log_in_and_ask(group, endpoint).await?;
+    group.note_witness_heard();
     Ok((contact, answer))
 }
 

@@ -90,6 +90,8 @@ struct State {
     /// The tenure of the most recent connection that completed its handshake.
     connected_tenure: Option<Tenure>,
     objection: Option<Objection>,
+    /// When the first roll call last heard from a witness.
+    first_roll_call_heard_at: Option<Instant>,
     /// The host name in the URL that each further seed was found under (`seeds.rs`).
     seed_names: BTreeMap<Endpoint, String>,
     /// The primary's address at which a connection most recently opened but could not be used.
@@ -170,6 +172,18 @@ impl Group {
         let mut state = lock(&self.state);
         if state.confirmations.needs_refresh(now) {
             self.request_roll_call(&mut state);
+        }
+    }
+
+    pub(crate) fn first_roll_call_heard_at(&self) -> Option<Instant> {
+        lock(&self.state).first_roll_call_heard_at
+    }
+
+    /// Records that a witness has accepted a connection or answered on it.
+    fn note_witness_heard(&self) {
+        let mut state = lock(&self.state);
+        if state.confirmations.is_empty() {
+            state.first_roll_call_heard_at = Some(self.clock.now());
         }
     }
 

@@ -98,6 +98,11 @@ impl Confirmations {
         self.is_overdue = true;
     }
 
+    /// Returns `true` until a roll call has finished or timed out.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.confirmed.is_none() && self.failed.is_none()
+    }
+
     pub(crate) fn needs_refresh(&self, now: Instant) -> bool {
         self.latest.is_none_or(|began| now.saturating_duration_since(began) > REFRESH)
     }

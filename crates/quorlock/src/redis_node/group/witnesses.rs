@@ -21,7 +21,7 @@ use crate::redis_node::group::objection::Nominations;
 use crate::redis_node::group::roll_call::{Answer, RollCall, Roster};
 use crate::redis_node::group::tenure::{Primary, REFRESH};
 use crate::redis_node::group::{Group, seeds};
-use crate::runtime::clock::sleep;
+use crate::runtime::clock::{sleep, sleep_until_quiet};
 use crate::runtime::lock;
 
 /// How long a roll call waits for a majority before it reports a failure. This is less than the
@@ -75,6 +75,13 @@ async fn run_roll_calls(group: &Group) -> Infallible {
     }
 }
 
+/// Resolves when a roll call is overdue. The first one also has to connect and to find the other
+/// witnesses, so its timeout counts from the latest reply.
+async fn times_out(group: &Group, started: Instant) {
+    let since = || group.first_roll_call_heard_at().unwrap_or(started).max(started);
+    sleep_until_quiet(&*group.clock, ROLL_CALL_TIMEOUT, since).await;
+}
+
 /// The result of a question, with the connection on which it was answered.
 type Asked = (Endpoint, Result<(Contact, Answer), Failure>);
 
@@ -111,7 +118,7 @@ impl<'a> Witnesses<'a> {
     /// Asks the witnesses until a tenure is confirmed, all of them have replied, or time runs out.
     async fn run(&mut self, roll_call: &mut RollCall<'_>) -> Result<Primary, Failure> {
         let group = self.group;
-        let mut timeout = pin!(sleep(&*group.clock, ROLL_CALL_TIMEOUT));
+        let mut timeout = pin!(times_out(group, group.clock.now()));
         let mut lookup_delay = pin!(sleep(&*group.clock, LOOKUP_DELAY));
         let mut lookup = pin!(seeds::look_up(group).fuse());
         let mut is_lookup_due = false;
@@ -151,7 +158,7 @@ impl<'a> Witnesses<'a> {
                         break addresses;
                     }
                     group.report_overdue(self.failure(roll_call, &addresses, has_looked_up));
-                    timeout.set(sleep(&*group.clock, ROLL_CALL_TIMEOUT));
+                    timeout.set(times_out(group, group.clock.now()));
                 }
             }
         };

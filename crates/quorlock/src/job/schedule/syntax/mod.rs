@@ -13,7 +13,7 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 const EXAMPLES: &str = "A schedule is five cron fields such as \"0 2,14 * * *\", an OnCalendar value such as \"Mon..Fri 02:00\", or a time such as 02:00";
 
-const SHORT_INTERVALS: &str = "a schedule runs at most once a minute; for a shorter interval, use a timer inside the library's `lead`";
+const SHORT_INTERVALS: &str = "a schedule runs at most once a minute; for a shorter interval, hold one lock and repeat the work in a loop";
 
 /// The longest schedule that is parsed, in bytes.
 const MAX_BYTES: usize = 4096;

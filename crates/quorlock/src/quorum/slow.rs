@@ -1,0 +1,55 @@
+//! Decides whether a quorum is slow, and how long its requests may then take.
+//!
+//! A node is *slow* for a timeout if its latest reply took longer than that. A single standalone
+//! server then gets more time. Other nodes do not, so waiting calls send them no attempts
+//! (`lock/acquire/probe.rs`).
+
+use std::time::Duration;
+
+use crate::quorum::Nodes;
+use crate::quorum::spec::LockSpec;
+
+impl Nodes {
+    /// Returns whether `needed` nodes could grant a lock, but only if slow ones are among them.
+    pub(crate) fn are_slow(&self, needed: usize, timeout: Duration) -> bool {
+        if !self.is_any_slow(timeout) {
+            return false;
+        }
+        let mut usable = 0;
+        let mut prompt = 0;
+        for node in self.list.iter().filter(|node| node.status().may_grant()) {
+            usable += 1;
+            prompt += usize::from(!node.is_slow(timeout));
+        }
+        prompt < needed && needed <= usable
+    }
+
+    /// Returns whether even the longest attempt at the lock `spec` would time out.
+    pub(crate) fn are_too_slow_for(&self, spec: &LockSpec) -> bool {
+        self.are_slow(spec.fencing.needed(self.quorum()), self.timeout_when_slow(spec))
+    }
+
+    /// Returns the timeout for a request about the lock `spec`.
+    pub(crate) fn reply_timeout(&self, spec: &LockSpec) -> Duration {
+        if self.is_any_slow(spec.time_limit) {
+            return self.timeout_when_slow(spec);
+        }
+        spec.time_limit
+    }
+
+    /// Returns the timeout that applies while the nodes are slow.
+    ///
+    /// A single server gets all the time that the algorithm allows. With several nodes or a group,
+    /// that could exceed a third of another client's TTL, and so create two holders (A6).
+    pub(crate) fn timeout_when_slow(&self, spec: &LockSpec) -> Duration {
+        let is_single_server = matches!(&self.list[..], [node] if !node.can_fail_over());
+        if is_single_server && !self.has_explicit_timeout {
+            return spec.validity.third();
+        }
+        spec.time_limit
+    }
+
+    fn is_any_slow(&self, timeout: Duration) -> bool {
+        self.list.iter().any(|node| node.is_slow(timeout))
+    }
+}
