@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::{Cluster, ClusterArgs};
 use crate::failure::{Code, Failure, with_login_advice, without_node};
-use crate::nodes::{connect, with_handle};
+use crate::nodes::with_handle;
 use crate::print::{escape_controls, print, say};
 use crate::status::show_nodes;
 
@@ -114,7 +114,7 @@ pub(crate) fn force(cluster: &Cluster, name: &str, confirm: &ConfirmArgs) -> Res
     let key = cluster.key(name);
     with_handle(cluster, async |redlock| {
         // Unlike a query, this also shortens any quarantine that the new connections have started.
-        connect(redlock).await?;
+        redlock.connect().await?;
         let holders = redlock.holders(name).await?;
         let found: Vec<&Holder> = holders.by_quorum.iter().chain(&holders.by_fewer).collect();
         if found.iter().any(|holder| holder.left.is_none()) {

@@ -164,18 +164,18 @@ pub(crate) fn describe_input(error: &InvalidInput) -> String {
 }
 
 /// Returns the message for the `error` that parsing `urls` has produced. If it suggests a method of
-/// the builder, the message names the corresponding settings.
+/// the builder, the message names the corresponding settings instead.
 pub(crate) fn describe_urls(error: &InvalidInput, urls: &[String]) -> String {
     let suggested = match error {
         InvalidInput::BadUrl { .. } => suggested_method(urls),
         _ => None,
     };
     match suggested {
-        Some(BuilderMethod::Credentials) => {
-            format!("{error} (in the CLI, the `username` and `password_file` settings)")
-        }
+        Some(BuilderMethod::Credentials) => error
+            .to_string()
+            .replace("`credentials`", "the `username` and `password_file` settings"),
         Some(BuilderMethod::TlsIdentity) => {
-            format!("{error}. In the CLI, `tls_certificate` and `tls_key` replace `tls_identity`")
+            error.to_string().replace(" and `tls_identity`", ", `tls_certificate` and `tls_key`")
         }
         None => describe_input(error),
     }

@@ -19,7 +19,7 @@ use crate::config::ClusterArgs;
 use crate::failure::{Code, Failure};
 use crate::history::read::node_failure;
 use crate::history::show::span;
-use crate::nodes::{connect, with_handle};
+use crate::nodes::with_handle;
 use crate::print::print_json;
 use crate::table::Table;
 
@@ -46,7 +46,7 @@ pub(crate) struct LocksArgs {
 pub(crate) fn locks(cluster: &ClusterArgs, args: &LocksArgs) -> Result<(), Failure> {
     let cluster = cluster.resolve()?.for_reading();
     with_handle(&cluster, async |redlock| {
-        let nodes = connect(redlock).await?;
+        let nodes = redlock.connect().await?;
         let prefix = cluster.key("");
         let scans =
             join_all(nodes.iter().map(|(node, _)| scan(redlock, node, &prefix, args.limit)));

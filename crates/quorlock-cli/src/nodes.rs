@@ -6,12 +6,11 @@ use std::io::{IsTerminal, stderr};
 use std::time::Duration;
 
 use clap::Args;
-use quorlock::seam::cli::{Cause, failure_of};
-use quorlock::{Error, NodeStatus, Redlock};
+use quorlock::{NodeStatus, Redlock};
 use serde::{Deserialize, Serialize};
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::config::{Cluster, ClusterArgs, duration, environment};
 use crate::failure::{Failure, Signal, join_statuses};
@@ -25,27 +24,6 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Says how to avoid a quarantine where a second holder would do no harm.
 pub(crate) const WAIVER_ADVICE: &str = "for development or CI, add `?quarantine=off` to each URL, \
      which lets a restart give a lock to two clients";
-
-/// How many request timeouts [`connect`] waits for a slow handshake, which takes several round trips.
-const HANDSHAKE_TIMEOUTS: u32 = 10;
-const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Like [`Redlock::connect`], but waits longer for nodes that are replying slowly.
-pub(crate) async fn connect(redlock: &Redlock) -> Result<Vec<(String, NodeStatus)>, Error> {
-    redlock.connect().await?;
-    let handshakes = async {
-        while redlock.nodes().iter().any(|(_, status)| has_slow_handshake(status)) {
-            sleep(HANDSHAKE_POLL_INTERVAL).await;
-        }
-    };
-    let _ = timeout(redlock.time_limit().saturating_mul(HANDSHAKE_TIMEOUTS), handshakes).await;
-    Ok(redlock.nodes())
-}
-
-fn has_slow_handshake(status: &NodeStatus) -> bool {
-    let NodeStatus::Down(error) = status else { return false };
-    failure_of(error).cause() == Some(Cause::SlowHandshake)
-}
 
 impl ClusterArgs {
     /// Loads and validates the settings, and prints warnings about any that are ignored or look

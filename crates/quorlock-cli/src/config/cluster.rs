@@ -210,7 +210,9 @@ impl Cluster {
 
     /// Returns a builder that is configured with these settings.
     pub(crate) fn builder(&self) -> Builder {
-        let mut builder = Redlock::builder(self.urls.iter().cloned()).observer(self.observer());
+        let mut builder = Redlock::builder(self.urls.iter().cloned())
+            .observer(self.observer())
+            .on_dedicated_runtime();
         if self.has_durable_nodes {
             builder = builder.durable_nodes();
         }

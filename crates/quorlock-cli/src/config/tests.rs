@@ -315,7 +315,7 @@ fn an_error_names_the_variable_or_setting_that_caused_it() {
     let scheme = error(&Host::new().with("QUORLOCK_NODES", "redis://a,b:6379"));
     assert!(scheme.starts_with("QUORLOCK_NODES: invalid URL for node 0: "), "{scheme}");
     let password = error(&Host::new().with("QUORLOCK_NODES", "redis://:pass/word@a"));
-    assert!(password.ends_with("the `username` and `password_file` settings)"), "{password}");
+    assert!(password.ends_with("the `username` and `password_file` settings"), "{password}");
     let host = Host::new().with("QUORLOCK_NODES", THREE).with("QUORLOCK_TTL", "x");
     assert!(error(&host).starts_with("QUORLOCK_TTL: invalid duration \"x\""));
     let empty = error(&Host::new().with("QUORLOCK_CONFIG", ""));
@@ -380,4 +380,31 @@ fn a_cluster_without_a_hash_tag_is_shown_the_prefix_to_use() {
     let host = Host::new().with("QUORLOCK_PREFIX", "cron:");
     let error = host.error(&nodes(&["redis+cluster://a,b"]));
     assert!(error.starts_with("QUORLOCK_PREFIX: ") && error.contains("to `{cron}:`"), "{error}");
+}
+
+#[test]
+fn the_advice_for_a_url_names_settings_instead_of_rust_methods() {
+    for (url, setting, method) in [
+        ("redis://:pass/word@a", "`password_file`", "`credentials`"),
+        ("rediss://a?ssl_certfile=x", "`tls_key`", "`tls_identity`"),
+    ] {
+        let error = Host::new().with("QUORLOCK_NODES", url).error(&nodes(&[]));
+        assert!(error.contains(setting) && !error.contains(method), "{error}");
+    }
+}
+
+#[test]
+fn a_starved_runtime_is_blamed_on_the_host_without_naming_a_rust_method() {
+    use futures::FutureExt;
+
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let cluster = Host::new().resolve(&nodes(&["redis://127.0.0.1:1"])).unwrap();
+    let redlock = cluster.builder().build().unwrap();
+    // The connection task is spawned on a runtime that never runs it.
+    let starved = runtime();
+    let entered = starved.enter();
+    assert!(redlock.connect().now_or_never().is_none());
+    drop(entered);
+    let error = runtime().block_on(async { redlock.try_lock("a").await }).unwrap_err().to_string();
+    assert!(error.contains("overloaded") && !error.contains("own_thread"), "{error}");
 }

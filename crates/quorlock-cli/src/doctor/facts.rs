@@ -13,7 +13,6 @@ use tokio::time::timeout;
 
 use crate::config::{Access, Cluster};
 use crate::failure::{Failure, cause_of};
-use crate::nodes::connect;
 
 /// The start of the lock names with which the nodes are tested.
 pub(crate) const TEST_NAME_PREFIX: &str = "quorlock-doctor-";
@@ -265,7 +264,8 @@ const SETTINGS: [&str; 7] = [
 /// Fails only if the handle is unusable. An unresponsive node is recorded in the result instead.
 pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Facts, Failure> {
     let prefix = cluster.key("");
-    let (statuses, surveys) = try_join(connect(redlock), cluster.builder().survey_groups()).await?;
+    let (statuses, surveys) =
+        try_join(redlock.connect(), cluster.builder().survey_groups()).await?;
     let record = format!("{MEMBERSHIP_KEY_PREFIX}{prefix}");
     let probe = |node| Probe { redlock, node, record: &record };
     let probes = statuses

@@ -24,7 +24,7 @@ use self::read::{Job, JobReader, incomplete, limit_notice_for};
 use self::timeline::{MAX_MISSED, Summary};
 use crate::config::{ClusterArgs, duration};
 use crate::failure::{Code, Failure, describe_input};
-use crate::nodes::{connect, with_handle};
+use crate::nodes::with_handle;
 use crate::print::{is_stderr_watched, print_json, say};
 
 /// The number of each job's attempts that `quorlock jobs` reads.
@@ -106,7 +106,7 @@ impl ViewArgs {
 
 pub(crate) fn jobs(cluster: &ClusterArgs, args: &JobsArgs) -> Result<(), Failure> {
     with_handle(&cluster.resolve()?.for_reading(), async |redlock| {
-        connect(redlock).await?;
+        redlock.connect().await?;
         let names = redlock.history().names().await;
         let mut problems = Vec::from_iter(incomplete("the list of jobs", &names));
         if names.value.is_empty() && !problems.is_empty() {
@@ -196,11 +196,11 @@ pub(crate) fn history(cluster: &ClusterArgs, args: &HistoryArgs) -> Result<(), F
     with_handle(&cluster.resolve()?.for_reading(), async |redlock| {
         // A damaged list of jobs can contain any name, so `--forget` accepts invalid ones.
         if args.forget {
-            connect(redlock).await?;
+            redlock.connect().await?;
             return forget(redlock, name).await;
         }
         redlock.history().check_name(name.as_bytes()).map_err(|error| describe_input(&error))?;
-        connect(redlock).await?;
+        redlock.connect().await?;
         let reader = JobReader { redlock, limit: MAX_ATTEMPTS, grace: view.grace };
         let Job { timeline, problem, .. } = reader.read(name).await;
         if timeline.rows.is_empty() {

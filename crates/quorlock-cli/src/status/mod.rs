@@ -18,7 +18,7 @@ use self::report::Report;
 use crate::config::{Cluster, ClusterArgs, duration};
 use crate::doctor::refusals;
 use crate::failure::{Code, Failure, cause_of, describe_status, describe_statuses, without_node};
-use crate::nodes::{WAIVER_ADVICE, connect, is_only_quarantine, with_handle};
+use crate::nodes::{WAIVER_ADVICE, is_only_quarantine, with_handle};
 use crate::print::{print, print_json, say};
 use crate::run::OnceArgs;
 
@@ -103,7 +103,7 @@ pub(crate) async fn show_nodes(
     redlock: &Redlock,
     is_json: bool,
 ) -> Result<(), Failure> {
-    let statuses = connect(redlock).await?;
+    let statuses = redlock.connect().await?;
     // A node that passed the handshake may still reject writes, so send it test commands.
     let refusals = statuses
         .iter()
@@ -269,7 +269,7 @@ fn is_stdout_closed() -> bool {
 /// Returns each distinct name with its holders, in the order of the names' bytes.
 async fn holders(redlock: &Redlock, names: &[String]) -> Result<Vec<(String, Holders)>, Error> {
     // Unlike a query, this also shortens any quarantine that the new connections have started.
-    connect(redlock).await?;
+    redlock.connect().await?;
     let of = async |name: &str| Ok((name.to_owned(), report::holders(redlock, name, names).await?));
     try_join_all(Resources::from(names).names().map(of)).await
 }
