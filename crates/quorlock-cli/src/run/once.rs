@@ -234,7 +234,7 @@ impl CurrentRun {
         let program = compare(record, command);
         if let Match::Other(program) = program {
             return Some(Failure::from(format!(
-                "{text}, but with a different program, `{program}`. If these are two jobs, give each its own lock name. If the program was renamed, keep the lock name: this run is done, and the next one will run normally"
+                "{text}, but with a different program, `{program}`. If these are two jobs, give each its own lock name. If the program was renamed, keep the lock name: this run is done, and the next one will run normally. To run this command anyway, pass --force"
             )));
         }
         if let Some(why) = other_time {
