@@ -34,7 +34,7 @@ Example:
 Run `quorlock --help` for more examples, the settings and the exit statuses.
 Run `quorlock COMMAND --help` for details on a command.";
 
-const EXAMPLES: [(&str, &str); 9] = [
+const EXAMPLES: [(&str, &str); 10] = [
     (
         "quorlock run backup -- ./backup.sh",
         "Wait for the lock named backup, and hold it while the script runs",
@@ -51,6 +51,11 @@ const EXAMPLES: [(&str, &str); 9] = [
         "Acquire a lock that spans several commands of a script",
     ),
     ("quorlock release --lease deploy.lease", "Release that lock"),
+    (
+        "quorlock --nodes 'redis://127.0.0.1?quarantine=off' run test -- ./test.sh",
+        "On a laptop or in CI, skip the quarantine: the minute in which a server that has just \
+         started grants no locks. A restart can then let two clients hold a lock",
+    ),
     ("quorlock bootstrap", "Let newly installed servers grant locks immediately"),
     ("quorlock doctor", "Check the nodes for problems"),
 ];
@@ -129,7 +134,34 @@ const RUN_EXIT_STATUS: [(Code, &str); 7] = [
     (Code::NotFound, "The command was not found"),
 ];
 
-const RUN_LIMITS: [(&str, &str); 9] = [
+const RUN_SIGNALS: [(&str, &str); 4] = [
+    (
+        "Requests",
+        "SIGHUP, SIGINT, SIGQUIT and SIGTERM are requests to stop, unless the job sends them \
+         itself, or both quorlock's caller and the command ignore them. After a request, a run \
+         with --once or --schedule fails even if the command exits with status 0.",
+    ),
+    (
+        "Orphans",
+        "If a request ends the command, each process that has lost its parent gets one SIGTERM, \
+         unless the request has already reached it. quorlock holds the lock until the last \
+         process exits, however long that takes. After three seconds, it says what it is waiting \
+         for.",
+    ),
+    (
+        "Deadlines",
+        "Every process gets SIGTERM, and SIGKILL within one TTL, if the request is repeated after \
+         that message, --max-hold elapses, or quorlock is killed. The same happens if the command \
+         crashes, or exits after `kill 0`.",
+    ),
+    (
+        "Lost lock",
+        "If the nodes stop replying, every process gets SIGTERM and then SIGKILL before the lock \
+         expires. If they report that the lock is gone, SIGKILL is sent immediately.",
+    ),
+];
+
+const RUN_LIMITS: [(&str, &str); 11] = [
     (
         "macOS",
         "quorlock terminates only the command's process group. Processes that leave the group \
@@ -140,10 +172,17 @@ const RUN_LIMITS: [(&str, &str); 9] = [
          killed together, as by `killall`.",
     ),
     (
+        "macOS signals",
+        "If a request to stop ends the command, its whole process group gets one SIGTERM, even \
+         the processes that have already had a signal. Signals that quorlock's caller ignores \
+         are not forwarded.",
+    ),
+    (
         "macOS terminals",
         "quorlock does not see Ctrl-C while the command controls the terminal, so exit status 0 \
-         then counts as a success. In a script or pipeline, the command's first terminal \
-         operation may fail, such as turning off echo for a password prompt.",
+         then counts as a success, and death by SIGINT as a crash. In a script or pipeline, the \
+         command's first terminal operation may fail, such as turning off echo for a password \
+         prompt.",
     ),
     (
         "Suspended hosts",
@@ -165,7 +204,7 @@ const RUN_LIMITS: [(&str, &str); 9] = [
     ),
     (
         "Daemons",
-        "If the lock is lost or a signal kills the command, any daemons that it started are \
+        "If the lock is lost or a signal ends the command, any daemons that it started are \
          terminated too. Start daemons through a service manager instead.",
     ),
     (
@@ -174,14 +213,20 @@ const RUN_LIMITS: [(&str, &str); 9] = [
          or in a service.",
     ),
     (
+        "kill 0",
+        "A signal counts as coming from outside the job if its sender is gone before quorlock can \
+         identify it. Use the shell's built-in `kill` in the main script, or signal only the \
+         background processes.",
+    ),
+    (
         "kill -9",
         "If `quorlock` and its `ql-keeper` process are killed at the same time, Linux kills the \
          command, but not the processes that the command started.",
     ),
     (
         "Process state",
-        "The command starts with no signals blocked, and with the default actions for SIGPIPE and \
-         SIGCHLD. If standard input, output or error was closed, it is opened on /dev/null.",
+        "The command starts with no signals blocked, and with the default action for SIGPIPE. If \
+         standard input, output or error was closed, it is opened on /dev/null.",
     ),
 ];
 
@@ -220,7 +265,7 @@ pub(crate) fn sections() -> [Section; 5] {
 }
 
 /// Returns the sections that follow the options in `quorlock run --help`.
-pub(crate) fn run_sections() -> [Section; 4] {
+pub(crate) fn run_sections() -> [Section; 5] {
     [
         Section { title: "Examples", intro: "", rows: term_rows(&RUN_EXAMPLES) },
         Section {
@@ -233,6 +278,12 @@ pub(crate) fn run_sections() -> [Section; 4] {
             intro: "quorlock passes on the command's exit status, including termination by a \
                     signal, except in these cases.",
             rows: status_rows(&RUN_EXIT_STATUS),
+        },
+        Section {
+            title: "Signals",
+            intro: "The command gets each signal once, whether it was sent to quorlock or to \
+                    quorlock's process group.",
+            rows: term_rows(&RUN_SIGNALS),
         },
         Section { title: "Limitations", intro: "", rows: term_rows(&RUN_LIMITS) },
     ]

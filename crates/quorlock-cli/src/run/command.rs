@@ -22,14 +22,14 @@ use rustix::stdio::dup2_stdin;
 use crate::failure::Code;
 use crate::print::{LogFormat, format, say, set_format};
 use crate::run::RunArgs;
-use crate::run::link::{receive_descriptors, send_setup};
+use crate::run::link::{receive_descriptors, send_setup, socket_pair};
 use crate::run::listener::Listener;
 use crate::run::lock::Lock;
 use crate::run::shutdown::CommandExit;
 #[cfg(not(linux))]
 use crate::unix::system::Terminal;
 use crate::unix::system::{Tree, reexec};
-use crate::unix::{set_variables, signals};
+use crate::unix::{SetupStep, set_variables, signals};
 
 /// The `argv[0]` of the process that will execute the command.
 pub(crate) const NAME: &str = "ql-exec";
@@ -53,22 +53,26 @@ pub(crate) struct Children {
     /// The connection to `ql-exec`, which waits on it for the setup message.
     socket: UnixStream,
     pub(crate) exit: Option<CommandExit>,
+    /// The orphans that the latest call of `reap` has seen. Their signals may still be unread.
+    reaped: Vec<Pid>,
 }
 
 impl Children {
     /// Spawns `ql-exec` while the supervisor is still waiting for the lock. The process exits if
     /// the supervisor dies.
     pub(crate) fn prepare(command: &[OsString]) -> io::Result<Self> {
-        let (socket, theirs) = UnixStream::pair()?;
+        let (socket, theirs) = socket_pair()?;
         let mut child = reexec(NAME)?;
         child.arg(std::process::id().to_string()).args(command).stdin(OwnedFd::from(theirs));
-        let tree = Tree { command: Pid::from_child(&child.spawn()?) };
+        let child = child.spawn().step("start the `ql-exec` process")?;
+        let tree = Tree { command: Pid::from_child(&child) };
         Ok(Self {
             tree,
             #[cfg(not(linux))]
             terminal: Terminal::new(tree),
             socket,
             exit: None,
+            reaped: Vec::new(),
         })
     }
 
@@ -93,7 +97,7 @@ impl Children {
         let setup: Setup = (variables.collect(), launcher, format());
         #[cfg(not(linux))]
         self.terminal.begin();
-        send_setup(&mut self.socket, [stdin.as_fd()], &setup)
+        send_setup(&mut self.socket, [stdin.as_fd()], &setup).step("send the settings to `ql-exec`")
     }
 
     /// Forwards a signal to the command unless it has exited. Its PID cannot have been reused,
@@ -104,12 +108,18 @@ impl Children {
         }
     }
 
+    /// Returns whether `pid` is known to be the command or one of its descendants.
+    pub(crate) fn contains(&self, pid: Pid) -> bool {
+        pid == self.tree.command || self.reaped.contains(&pid) || self.tree.contains(pid)
+    }
+
     /// Reaps all children that have exited, including daemons, and notifies `listener` if the
     /// command was stopped or continued.
     ///
     /// Returns `true` if no processes remain. This is based on `wait`, not on a scan of `/proc`.
     pub(crate) fn reap(&mut self, listener: &mut Listener) -> bool {
         let options = WaitOptions::NOHANG | WaitOptions::UNTRACED | WaitOptions::CONTINUED;
+        self.reaped.clear();
         loop {
             match wait(options) {
                 Ok(Some((pid, status))) if pid == self.tree.command => {
@@ -124,7 +134,7 @@ impl Children {
                         listener.stopped();
                     }
                 }
-                Ok(Some(_)) => {}
+                Ok(Some((pid, _))) => self.reaped.push(pid),
                 Ok(None) => return false,
                 Err(_) => return !self.tree.has_orphans(),
             }
@@ -150,7 +160,7 @@ pub(crate) fn become_command(mut args: impl Iterator<Item = OsString>) -> Code {
     let supervisor = args.next().and_then(|id| id.to_str()?.parse().ok());
     // This setting survives `exec`, unless the program is setuid.
     #[cfg(linux)]
-    let _ = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
+    let death_signal = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
     if getppid().map(|parent| parent.as_raw_pid()) != supervisor {
         // The supervisor died before the parent death signal was set.
         return Code::Misuse;
@@ -160,6 +170,12 @@ pub(crate) fn become_command(mut args: impl Iterator<Item = OsString>) -> Code {
         return Code::Misuse;
     };
     set_format(log_format);
+    #[cfg(linux)]
+    if let Err(error) = death_signal.step("set the parent death signal (PR_SET_PDEATHSIG)") {
+        say(format_args!(
+            "{error}; the command will keep running if `quorlock` and `ql-keeper` are killed together"
+        ));
+    }
     signals::unblock();
     let names = SYSTEMD_PID_VARIABLES.into_iter();
     for name in names.filter(|name| env::var(name) == Ok(launcher.to_string())) {

@@ -7,25 +7,24 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpgrp, getpid, kill_process};
 use rustix::termios::{OptionalActions, tcgetattr, tcgetpgrp, tcsetattr, tcsetpgrp};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix;
 
 use crate::config::{Cluster, Withheld};
 use crate::failure::Code;
 use crate::nodes::CLOSE_TIMEOUT;
 use crate::print::{format, say};
-use crate::run::link::{Link, Notice, Outcome, Report, send_setup};
+use crate::run::link::{Link, Notice, Outcome, Report, socket_pair};
 use crate::run::shutdown::{LOSS_ADVICE, launcher_kills_at, pause_message, time_to_kill};
 use crate::run::{RunArgs, supervisor};
 use crate::unix::lock_info::{ValidUntil, callers};
 use crate::unix::signals::{self, boot_time};
 use crate::unix::system::{Alarm, Signals, Tree, reexec};
-use crate::unix::{close_stdin_and_stdout, prepare, reap_all, set_variables};
+use crate::unix::{SetupStep, close_stdin_and_stdout, prepare, reap_all, set_variables};
 
 /// How long the launcher waits for the supervisor to exit. If the launcher exits first, PID 1 has
 /// to reap the supervisor, and in some containers it does not. The supervisor takes this long only
@@ -62,24 +61,33 @@ fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<O
     let callers = callers();
     signals::block()?;
     let valid_until = ValidUntil::new()?;
-    let (mut ours, theirs) = UnixStream::pair()?;
+    let (ours, theirs) = socket_pair()?;
     let mut command = reexec(supervisor::NAME)?;
     set_variables(&mut command, &withheld.variables);
-    let mut supervisor = command.args(&args.command).stdin(OwnedFd::from(theirs)).spawn()?;
+    command.args(&args.command).stdin(OwnedFd::from(theirs));
+    let mut supervisor = command.spawn().step("start the `ql-keeper` process")?;
     // `command` holds a copy of the supervisor's end of the socket. While that copy is open, we
     // would not notice the supervisor's death.
     drop(command);
-    let stdin = io::stdin();
-    let settings = (cluster, args, format(), callers, withheld);
-    send_setup(&mut ours, [stdin.as_fd(), valid_until.file().as_fd()], &settings)?;
-    let runtime = prepare()?;
-    close_stdin_and_stdout()?;
     let process = Pid::from_child(&supervisor);
-    let outcome = runtime.block_on(async {
-        let names = args.quoted_names();
-        let supervisor = Link::new(ours)?;
-        let signals = Signals::new()?;
-        Launcher { names, supervisor, signals, valid_until }.run(process).await
+    let outcome = prepare()?.block_on(async {
+        let mut launcher = Launcher {
+            names: args.quoted_names(),
+            supervisor: Link::new(ours).step("connect to `ql-keeper`")?,
+            signals: Signals::new().step("listen for signals")?,
+            child_events: signals::child_events()?,
+            alarm: Alarm::new()?,
+            valid_until,
+        };
+        // This step comes last. If an earlier one fails, the supervisor exits without a message,
+        // and the command never starts.
+        let stdin = io::stdin();
+        let descriptors = [stdin.as_fd(), launcher.valid_until.file().as_fd()];
+        let settings = (cluster, args, format(), callers, withheld);
+        let sent = launcher.supervisor.send_setup(descriptors, &settings);
+        sent.step("send the settings to `ql-keeper`")?;
+        close_stdin_and_stdout();
+        Ok(launcher.run(process).await)
     });
     // When PID 1 exits, the kernel kills the supervisor, which may still have releases to deliver.
     let limit =
@@ -95,14 +103,14 @@ struct Launcher {
     names: String,
     supervisor: Link,
     signals: Signals,
+    /// As PID 1 of a container, this process inherits orphans and must reap them.
+    child_events: unix::Signal,
+    alarm: Alarm,
     valid_until: ValidUntil,
 }
 
 impl Launcher {
-    async fn run(mut self, supervisor: Pid) -> io::Result<Outcome> {
-        let alarm = Alarm::new()?;
-        // As PID 1 of a container, this process inherits orphans and must reap them.
-        let mut child = signal(SignalKind::child())?;
+    async fn run(mut self, supervisor: Pid) -> Outcome {
         let mut under_lock = None;
         let mut validity = Duration::ZERO;
         let mut consequence = "before the command started";
@@ -123,21 +131,21 @@ impl Launcher {
                         under_lock = None;
                         consequence = "after the command finished, so its exit status is unknown";
                     }
-                    Some(Report::Done(outcome)) => return Ok(outcome),
+                    Some(Report::Done(outcome)) => return outcome,
                     None => {
                         if let Some(tree) = under_lock {
-                            return Ok(self.shut_down_without_supervisor(tree, &alarm).await);
+                            return self.shut_down_without_supervisor(tree).await;
                         }
                         say(format_args!("{}: `ql-keeper` was killed {consequence}", self.names));
-                        return Ok(Outcome::Exit(Code::Misuse as u8));
+                        return Outcome::Exit(Code::Misuse as u8);
                     }
                 },
-                _ = child.recv() => {
+                _ = self.child_events.recv() => {
                     reap_all();
                 }
                 received = self.signals.next() => self.supervisor.send(&Notice::Signal(received)),
                 // Unless the supervisor hangs, a renewal has moved the deadline by now.
-                () = alarm.at(limit.unwrap_or_default()), if under_lock.and(limit).is_some() => {
+                () = self.alarm.at(limit.unwrap_or_default()), if under_lock.and(limit).is_some() => {
                     let (now, Some(limit)) = (boot_time(), self.kill_at()) else { continue };
                     let Some(tree) = under_lock.filter(|_| now >= limit) else { continue };
                     // The supervisor's socket is still open, so its PID has not been reused.
@@ -147,7 +155,7 @@ impl Launcher {
                     } else {
                         format!("{SUPERVISOR} is not responding")
                     };
-                    return Ok(self.kill_and_report(tree, &why));
+                    return self.kill_and_report(tree, &why);
                 }
             }
         }
@@ -161,11 +169,11 @@ impl Launcher {
 
     /// Terminates the command after the supervisor has died. The lock is not being renewed, but it
     /// is valid until its deadline, so the processes get time to exit before SIGKILL.
-    async fn shut_down_without_supervisor(&self, tree: Tree, alarm: &Alarm) -> Outcome {
+    async fn shut_down_without_supervisor(&self, tree: Tree) -> Outcome {
         let processes = tree.terminate();
         let limit = self.kill_at().unwrap_or_default().saturating_sub(time_to_kill(processes));
         while !all_exited(tree) && boot_time() < limit {
-            alarm.at(limit.min(boot_time() + Duration::from_millis(2))).await;
+            self.alarm.at(limit.min(boot_time() + Duration::from_millis(2))).await;
         }
         self.kill_and_report(tree, &format!("{SUPERVISOR} was killed"))
     }

@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 
+use crate::unix::SetupStep;
 use crate::unix::signals::Received;
 
 /// A message from the launcher to the supervisor.
@@ -81,14 +82,40 @@ impl Link {
         serde_json::from_str(&line).ok()
     }
 
+    /// Calls [`send_setup`], and blocks until the settings have been written. If the other process
+    /// has exited, [`next`](Self::next) reports that instead.
+    pub(crate) fn send_setup(
+        &mut self,
+        descriptors: [BorrowedFd<'_>; 2],
+        settings: &impl Serialize,
+    ) -> io::Result<()> {
+        self.out.set_nonblocking(false)?;
+        let sent = send_setup(&mut self.out, descriptors, settings);
+        self.out.set_nonblocking(true)?;
+        match sent {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            sent => sent,
+        }
+    }
+
     /// Sends a message without blocking. The other process reads nothing while it is stopped, but
     /// the socket's buffer has room for thousands of messages.
     pub(crate) fn send(&self, message: &impl Serialize) {
-        if let Ok(mut line) = serde_json::to_vec(message) {
-            line.push(b'\n');
-            let _ = (&self.out).write_all(&line);
-        }
+        send(&self.out, message);
     }
+}
+
+/// Sends a message like [`Link::send`], but needs no runtime.
+pub(crate) fn send(mut to: &UnixStream, message: &impl Serialize) {
+    if let Ok(mut line) = serde_json::to_vec(message) {
+        line.push(b'\n');
+        let _ = to.write_all(&line);
+    }
+}
+
+/// Creates both ends of the connection to a child process.
+pub(crate) fn socket_pair() -> io::Result<(UnixStream, UnixStream)> {
+    UnixStream::pair().step("create a socket pair")
 }
 
 /// Sends up to two file descriptors, followed by `settings` as a line of JSON.

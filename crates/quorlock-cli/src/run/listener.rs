@@ -1,4 +1,4 @@
-//! Signal forwarding: the command receives each signal once, and the launcher stops whenever the
+//! Receives the supervisor's and the launcher's signals, and makes the launcher stop whenever the
 //! command stops.
 
 use std::mem;
@@ -8,12 +8,15 @@ use rustix::process::{Pid, Signal, getpid, getppid, kill_process};
 use tokio::time::{Instant, sleep_until};
 
 use crate::run::link::{Link, Notice, Outcome, Report};
-use crate::unix::signals::Received;
+use crate::unix::signals::{Received, is_ignored_by_caller};
 use crate::unix::system::Signals;
 
 /// How often SIGCONT is sent to a launcher that has to resume. It is repeated, because it has no
 /// effect if it arrives before the launcher has stopped.
 const WAKE_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the launcher's copy of a signal from the job is expected. Later, the sender's ID may
+/// belong to another process.
+const ECHO_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SignalEvent {
@@ -35,6 +38,8 @@ pub(crate) struct Listener {
     wake_at: Option<Instant>,
     /// Whether the launcher was resumed by this process, and so may be in the background.
     has_woken_launcher: bool,
+    /// The signals that the job has recently sent to its own group, with their arrival times.
+    echoes: Vec<(Received, Instant)>,
 }
 
 impl Listener {
@@ -48,6 +53,7 @@ impl Listener {
             is_suspended: false,
             wake_at: None,
             has_woken_launcher: false,
+            echoes: Vec::new(),
         }
     }
 
@@ -65,6 +71,7 @@ impl Listener {
                 notice = self.launcher.next(), if !self.is_launcher_gone => match notice {
                     // The SIGCONT from `wake_launcher` is not meant for the command.
                     Some(Notice::Signal(received)) if is_from_this_process(received) => {}
+                    Some(Notice::Signal(received)) if self.is_echo(received) => {}
                     notice => break SignalEvent::Launcher(notice),
                 },
                 () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {
@@ -87,6 +94,17 @@ impl Listener {
             }
         }
         event
+    }
+
+    /// Discards the launcher's copy of a signal that the job has sent to its own group. That copy
+    /// may arrive after the command has exited, and would then cancel the run.
+    pub(crate) fn expect_echo(&mut self, received: Received) {
+        self.echoes.retain(|(other, at)| *other != received && at.elapsed() < ECHO_TIMEOUT);
+        self.echoes.push((received, Instant::now()));
+    }
+
+    fn is_echo(&self, received: Received) -> bool {
+        self.echoes.iter().any(|(other, at)| *other == received && at.elapsed() < ECHO_TIMEOUT)
     }
 
     /// Waits until the user cancels the run by sending a signal or by killing the launcher.
@@ -124,6 +142,7 @@ impl Listener {
         match received.signal() {
             // These signals do not terminate a process by default.
             Some(Signal::CONT | Signal::WINCH | Signal::URG) | None => {}
+            Some(signal) if is_ignored_by_caller(signal) => {}
             Some(Signal::TSTP | Signal::TTIN | Signal::TTOU) => {
                 self.is_suspended = true;
                 if self.stops.wait_stopped() {
@@ -231,66 +250,6 @@ impl Stops {
     }
 }
 
-/// How long a signal from the launcher is held back, in case the supervisor receives it too.
-const FORWARD_DELAY: Duration = Duration::from_millis(20);
-/// How long the launcher may take to report a signal on a busy host.
-const REPORT_WINDOW: Duration = Duration::from_millis(500);
-
-/// Forwards only the signals that the command has not already received.
-///
-/// A terminal, a shell or systemd often signals all processes together. On Linux, the supervisor is
-/// in the command's process group, so a signal that reaches both the launcher and the supervisor is
-/// assumed to have reached the command too. All times must come from the same clock.
-#[derive(Debug, Default)]
-pub(crate) struct Relay {
-    /// Signals that only the supervisor has received so far, with their arrival times.
-    observed: Vec<(Received, Duration)>,
-    /// Signals that only the launcher has received so far, with the times to forward them.
-    reported: Vec<(Received, Duration)>,
-}
-
-impl Relay {
-    /// Records a signal that the supervisor received.
-    pub(crate) fn observe(&mut self, received: Received, now: Duration) {
-        self.discard(received);
-        if !take(&mut self.reported, received) {
-            self.observed.push((received, now));
-        }
-    }
-
-    /// Records a signal that the launcher received.
-    pub(crate) fn report(&mut self, received: Received, now: Duration) {
-        self.discard(received);
-        self.observed.retain(|(_, at)| now.saturating_sub(*at) < REPORT_WINDOW);
-        if !take(&mut self.observed, received) {
-            self.reported.push((received, now + FORWARD_DELAY));
-        }
-    }
-
-    /// Discards queued signals that `received` cancels. As in the kernel, a stop signal cancels
-    /// SIGCONT and vice versa. Otherwise, a delayed SIGCONT could undo a later Ctrl-Z.
-    fn discard(&mut self, received: Received) {
-        self.reported.retain(|(earlier, _)| !received.undoes(*earlier));
-    }
-
-    /// Returns when the next signal is due to be forwarded.
-    pub(crate) fn next(&self) -> Option<Duration> {
-        self.reported.first().map(|(_, at)| *at)
-    }
-
-    /// Removes and returns the next signal if it is due.
-    pub(crate) fn due(&mut self, now: Duration) -> Option<Signal> {
-        self.next().filter(|at| *at <= now)?;
-        self.reported.remove(0).0.signal()
-    }
-}
-
-/// Removes the first entry for `received`, and returns whether there was one.
-fn take(list: &mut Vec<(Received, Duration)>, received: Received) -> bool {
-    let found = list.iter().position(|(other, _)| *other == received);
-    found.map(|at| list.remove(at)).is_some()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -323,57 +282,5 @@ mod tests {
         assert!(!stops.stopped());
         stops.continued();
         assert!(!stops.launcher_resumed());
-    }
-
-    const TERM: Received = Received { number: 15, sender: 1 };
-
-    fn ms(ms: u64) -> Duration {
-        Duration::from_millis(ms)
-    }
-
-    #[test]
-    fn a_signal_sent_only_to_the_launcher_is_always_forwarded() {
-        let mut relay = Relay::default();
-        relay.report(TERM, ms(0));
-        relay.report(TERM, ms(5));
-        assert_eq!(relay.due(ms(19)), None);
-        assert_eq!(relay.next(), Some(ms(20)));
-        assert_eq!([relay.due(ms(25)), relay.due(ms(25))], [Some(Signal::TERM); 2]);
-        assert_eq!((relay.due(ms(99)), relay.next()), (None, None));
-    }
-
-    #[test]
-    fn a_group_signal_is_not_forwarded_regardless_of_arrival_order() {
-        let mut relay = Relay::default();
-        relay.observe(TERM, ms(0));
-        relay.report(TERM, ms(400));
-        relay.report(TERM, ms(1_000));
-        relay.observe(TERM, ms(1_019));
-        assert_eq!((relay.due(ms(9_000)), relay.next()), (None, None));
-    }
-
-    #[test]
-    fn stop_and_continue_signals_cancel_each_other() {
-        let signal =
-            |signal: Signal| Received { number: signal.as_raw().cast_unsigned(), sender: 1 };
-        for (first, second) in [(Signal::CONT, Signal::TSTP), (Signal::TTIN, Signal::CONT)] {
-            let mut relay = Relay::default();
-            relay.report(signal(first), ms(0));
-            relay.report(signal(second), ms(1));
-            assert_eq!((relay.due(ms(99)), relay.due(ms(99))), (Some(second), None));
-            relay.report(signal(first), ms(100));
-            relay.observe(signal(second), ms(101));
-            assert_eq!(relay.due(ms(199)), None);
-        }
-    }
-
-    #[test]
-    fn an_old_signal_or_one_from_another_sender_is_not_a_duplicate() {
-        for (observed, now) in [(Received { sender: 2, ..TERM }, ms(1)), (TERM, ms(500))] {
-            let mut relay = Relay::default();
-            relay.observe(observed, ms(0));
-            relay.report(TERM, now);
-            assert_eq!(relay.due(now + FORWARD_DELAY), Some(Signal::TERM));
-        }
     }
 }

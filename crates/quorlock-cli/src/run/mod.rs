@@ -14,7 +14,8 @@
 //!   the lock is about to expire, it terminates the command and its descendants, including daemons.
 //! - The command's process is started early. It is named `ql-exec` until the lock is acquired.
 //!
-//! `shutdown.rs` decides when processes must be terminated.
+//! `stopping.rs` has the rules for signals, and `shutdown.rs` has the deadlines by which processes
+//! must be terminated.
 
 #[cfg(unix)]
 mod command;
@@ -36,11 +37,14 @@ mod program;
 #[cfg(unix)]
 mod shutdown;
 #[cfg(unix)]
+mod stopping;
+#[cfg(unix)]
 mod supervisor;
 #[cfg(unix)]
 mod watch;
 
 use std::ffi::OsString;
+use std::io::{IsTerminal, stderr};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -103,7 +107,8 @@ pub(crate) struct RunArgs {
     /// job waits for this quarantine if it ends within ten minutes. --wait and --no-wait turn that
     /// off, except with --once or --schedule, and for a Sentinel group or a cluster, where a
     /// quarantine follows every failover.
-    /// A quarantine that is caused by a change of max_ttl gets no extra time.
+    /// A quarantine that is caused by a change of max_ttl gets no extra time. On a laptop or in CI,
+    /// add `?quarantine=off` to each node's URL instead of waiting.
     ///
     /// If this host connects after another host has finished and released the lock, the job runs a
     /// second time. Use --once to prevent this.
@@ -243,6 +248,11 @@ impl RunArgs {
         // A run-once job has already been given as much time.
         let is_plain = self.wait.limit().is_none() && !self.once.is_set();
         is_plain && waited.saturating_add(ends_in) <= QUARANTINE_TIMEOUT
+    }
+
+    /// Returns whether to print messages about normal events, which cron would email.
+    pub(crate) fn shows_notices(&self) -> bool {
+        self.verbose || stderr().is_terminal()
     }
 
     /// Formats the lock names and the run ID as the start of a message.

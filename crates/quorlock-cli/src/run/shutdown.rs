@@ -28,6 +28,18 @@ pub(crate) enum CommandExit {
     Killed(i32),
 }
 
+/// What happens to the processes that the command has left behind. `stopping.rs` decides this.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum OrphanPolicy {
+    /// They get no signal, and keep the lock only with `--wait-for-group`.
+    #[default]
+    Leave,
+    /// They are asked to stop, and keep the lock for as long as they need.
+    Wait,
+    /// They get SIGTERM, and then SIGKILL within one TTL.
+    Terminate,
+}
+
 /// The reason for terminating running processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
@@ -37,8 +49,7 @@ pub(crate) enum Cause {
     HeldTooLong,
     /// The launcher was killed.
     LauncherGone,
-    /// The command exited because of a signal, and its descendants must not keep running without
-    /// the lock.
+    /// The command has exited, and [`OrphanPolicy::Terminate`] applies to its descendants.
     LeftBehind,
 }
 
@@ -86,12 +97,8 @@ pub(crate) struct ShutdownState {
     /// Whether the kernel reports that no processes remain.
     pub(crate) is_empty: bool,
     pub(crate) is_launcher_gone: bool,
-    /// Whether the command has received SIGTERM.
-    pub(crate) got_sigterm: bool,
-    /// Whether this is a run-once job. If such a job is interrupted, exit status 0 does not count
-    /// as success.
-    pub(crate) is_once: bool,
-    /// The last termination signal (SIGHUP, SIGINT, SIGQUIT or SIGTERM) that the command received.
+    pub(crate) orphans: OrphanPolicy,
+    /// The signal that has interrupted a run-once job, so that exit status 0 is not a success.
     pub(crate) interrupted_by: Option<i32>,
 }
 
@@ -154,35 +161,30 @@ impl ShutdownState {
 
     /// Returns how the command exited, or why quorlock terminated it.
     pub(crate) fn outcome(&self) -> Result<CommandExit, Cause> {
-        let interrupted_by = self.interrupted_by.filter(|_| self.is_once);
         match (self.cause, self.command) {
             (None | Some(Cause::LeftBehind), Some(CommandExit::Exited(0))) => {
-                Ok(interrupted_by.map_or(CommandExit::Exited(0), CommandExit::Killed))
+                Ok(self.interrupted_by.map_or(CommandExit::Exited(0), CommandExit::Killed))
             }
             (None | Some(Cause::LeftBehind), Some(exit)) => Ok(exit),
             (cause, _) => Err(cause.unwrap_or(Cause::Lost(LostReason::Expired))),
         }
     }
 
-    fn is_finished(&self) -> bool {
-        let can_leave_descendants =
-            self.cause.is_none() && !self.waits_for_all && !self.exited_on_signal();
-        self.command.is_some() && (self.is_empty || can_leave_descendants)
+    /// Returns whether the processes have been given a deadline.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.cause.is_some()
     }
 
-    /// Returns whether the command was killed by a signal or exited after receiving SIGTERM.
-    fn exited_on_signal(&self) -> bool {
-        match self.command {
-            Some(CommandExit::Killed(_)) => true,
-            Some(CommandExit::Exited(_)) => self.got_sigterm,
-            Some(CommandExit::NeverRan(_)) | None => false,
-        }
+    fn is_finished(&self) -> bool {
+        let can_leave_descendants =
+            self.cause.is_none() && !self.waits_for_all && self.orphans == OrphanPolicy::Leave;
+        self.command.is_some() && (self.is_empty || can_leave_descendants)
     }
 
     fn new_cause(&self, now: Duration) -> Option<Cause> {
         let causes = [
             (self.is_launcher_gone, Cause::LauncherGone),
-            (self.exited_on_signal(), Cause::LeftBehind),
+            (self.orphans == OrphanPolicy::Terminate, Cause::LeftBehind),
             (now >= self.max_hold_deadline, Cause::HeldTooLong),
             (now >= self.terminate_at(), Cause::Lost(LostReason::Expired)),
         ];
@@ -287,13 +289,13 @@ mod tests {
 
     #[test]
     fn an_interrupted_run_once_job_does_not_count_as_a_success() {
-        for (is_once, code, expected) in [
-            (true, 0, CommandExit::Killed(15)),
-            (true, 3, CommandExit::Exited(3)),
-            (false, 0, CommandExit::Exited(0)),
+        for (interrupted_by, code, expected) in [
+            (Some(15), 0, CommandExit::Killed(15)),
+            (Some(15), 3, CommandExit::Exited(3)),
+            (None, 0, CommandExit::Exited(0)),
         ] {
             let command = Some(CommandExit::Exited(code));
-            let state = ShutdownState { is_once, interrupted_by: Some(15), command, ..state() };
+            let state = ShutdownState { interrupted_by, command, ..state() };
             assert_eq!(state.outcome(), Ok(expected));
         }
     }
@@ -307,11 +309,26 @@ mod tests {
     }
 
     #[test]
-    fn descendants_are_terminated_when_the_command_exits_on_a_signal() {
-        for (exit, got_sigterm) in
-            [(CommandExit::Killed(15), false), (CommandExit::Exited(3), true)]
-        {
-            let mut state = ShutdownState { command: Some(exit), got_sigterm, ..state() };
+    fn the_wait_for_orphans_follows_renewals_and_keeps_the_other_deadlines() {
+        let mut state = ShutdownState::new(NOW, s(10), Some(s(90)));
+        state.command = Some(CommandExit::Killed(15));
+        state.orphans = OrphanPolicy::Wait;
+        assert_eq!(state.step(NOW + s(8)), Step::Terminate(Cause::Lost(LostReason::Expired)));
+        state.extended(NOW + s(99));
+        assert_eq!(state.step(NOW + s(89)), Step::Wait(NOW + s(90)));
+        assert_eq!(state.step(NOW + s(90)), Step::Terminate(Cause::HeldTooLong));
+        assert_eq!(ShutdownState { is_empty: true, ..state }.step(NOW), Step::Finish);
+        let alone = ShutdownState { is_launcher_gone: true, ..state };
+        assert_eq!(alone.step(NOW), Step::Terminate(Cause::LauncherGone));
+        state.lost(LostReason::MajorityGone);
+        assert_eq!(state.step(NOW), Step::Kill);
+    }
+
+    #[test]
+    fn terminating_the_orphans_does_not_change_the_exit_status() {
+        for exit in [CommandExit::Killed(15), CommandExit::Exited(3)] {
+            let orphans = OrphanPolicy::Terminate;
+            let mut state = ShutdownState { command: Some(exit), orphans, ..state() };
             assert_eq!(state.step(NOW), Step::Terminate(Cause::LeftBehind));
             state.begin(Cause::LeftBehind);
             assert!(matches!(state.step(NOW), Step::Wait(_)));

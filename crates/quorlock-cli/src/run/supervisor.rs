@@ -4,6 +4,7 @@
 //! (see `mod.rs`). Signals from the terminal reach the supervisor but do not stop or kill it.
 
 use std::ffi::OsString;
+use std::future::pending;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -14,22 +15,24 @@ use quorlock::seam::cli::history::Ending;
 use quorlock::{Guard, Redlock};
 use rustix::process::Signal;
 use tokio::task::yield_now;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{Cluster, Withheld};
 use crate::failure::{Code, Failure, describe};
 use crate::nodes::{CLOSE_TIMEOUT, with_progress};
-use crate::print::{messages_written, queue_messages, say, set_format};
+use crate::print::{
+    PROGRESS_DELAY, is_stderr_watched, messages_written, queue_messages, say, set_format,
+};
 use crate::run::command::Children;
 use crate::run::journal::Journal;
-use crate::run::link::{Link, Outcome, Report, receive_descriptors};
+use crate::run::link::{Link, Outcome, Report, receive_descriptors, send};
 use crate::run::listener::Listener;
 use crate::run::lock::{EventWatcher, Granted, Lock, acquire_in_time, handle};
 use crate::run::shutdown::{Cause, CommandExit, LOSS_ADVICE, ShutdownState};
 use crate::run::{RunArgs, late, watch};
 use crate::unix::lock_info::{DeadlinePublisher, check_not_nested, serve_info};
 use crate::unix::system::Signals;
-use crate::unix::{close_stderr, prepare};
+use crate::unix::{SetupStep, close_stderr, prepare, signals};
 
 /// The maximum `--hold-at-least` time for a command that failed or was terminated.
 ///
@@ -40,30 +43,44 @@ const HOLD_AFTER_FAILURE: Duration = Duration::from_secs(3);
 /// How long the command's start is delayed so that its output follows the earlier messages.
 const MESSAGE_TIMEOUT: Duration = Duration::from_millis(50);
 
+/// How long a job under cron waits for its completion record before it says so. A shorter outage is
+/// not worth an email.
+const QUIET_RECORD_WAIT: Duration = Duration::from_secs(10);
+
 /// The supervisor's process name on Linux. It does not contain `quorlock`, so that a search for
 /// that name with `ps`, `top` or `pkill` finds only the launcher.
 pub(crate) const NAME: &str = "ql-keeper";
 
 pub(crate) fn run(command: Vec<OsString>) -> Code {
-    match try_run(command) {
-        Ok(()) => Code::Success,
-        Err(error) => {
-            say(format_args!("failed to start: {error}"));
-            let _ = messages_written().blocking_recv();
-            Code::Misuse
-        }
+    let Err(error) = try_run(command) else { return Code::Success };
+    // A launcher that closes the socket has failed, and reports its own error.
+    if error.kind() == io::ErrorKind::UnexpectedEof {
+        return Code::Misuse;
     }
+    say(format_args!("failed to start: {error}"));
+    let _ = messages_written().blocking_recv();
+    // Otherwise, the launcher would report that this process was killed.
+    if let Ok(launcher) = launcher_socket() {
+        send(&launcher, &Report::Done(Outcome::Exit(Code::Misuse as u8)));
+    }
+    Code::Misuse
+}
+
+fn launcher_socket() -> io::Result<UnixStream> {
+    let socket = io::stdin().as_fd().try_clone_to_owned();
+    Ok(socket.step("duplicate a file descriptor")?.into())
 }
 
 fn try_run(command: Vec<OsString>) -> io::Result<()> {
+    // The name is cosmetic, and some sandboxes do not allow it to be changed.
     #[cfg(linux)]
-    std::fs::write("/proc/self/comm", NAME)?;
-    let launcher = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let [stdin, valid_until] = receive_descriptors(&launcher)?;
+    let _ = std::fs::write("/proc/self/comm", NAME);
+    let launcher = launcher_socket()?;
+    let [stdin, valid_until] = receive_descriptors(&launcher).step("receive file descriptors")?;
     let valid_until = DeadlinePublisher::new(valid_until)?;
     let runtime = prepare()?;
     let done = runtime.block_on(async {
-        let mut launcher = Link::new(launcher)?;
+        let mut launcher = Link::new(launcher).step("connect to the `quorlock` process")?;
         let settings = launcher.next().await.ok_or(io::ErrorKind::UnexpectedEof)?;
         let (cluster, args, log_format, callers, withheld): (Cluster, RunArgs, _, Vec<_>, _) =
             settings;
@@ -75,9 +92,10 @@ fn try_run(command: Vec<OsString>) -> io::Result<()> {
         if let Some(warning) = valid_until.command.warning() {
             say(warning);
         }
-        let listener = Listener::new(Signals::new()?, launcher);
+        let listener = Listener::new(Signals::new().step("listen for signals")?, launcher);
         let supervisor = Supervisor { args, callers, withheld, listener };
-        supervisor.run(&cluster, stdin, valid_until).await
+        supervisor.run(&cluster, stdin, valid_until).await;
+        Ok(())
     });
     // Do not let a hanging DNS lookup delay the exit.
     runtime.shutdown_background();
@@ -93,18 +111,13 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    async fn run(
-        mut self,
-        cluster: &Cluster,
-        stdin: OwnedFd,
-        valid_until: DeadlinePublisher,
-    ) -> io::Result<()> {
+    async fn run(mut self, cluster: &Cluster, stdin: OwnedFd, valid_until: DeadlinePublisher) {
         let events = EventWatcher::default();
         let redlock = match handle(cluster, &self.args, events.clone()) {
             Ok(redlock) => redlock,
             Err(error) => {
                 self.exit(report_failure(error)).await;
-                return Ok(());
+                return;
             }
         };
         // Let a nested `quorlock` ask this process for its client ID and settings. If this fails,
@@ -112,7 +125,7 @@ impl Supervisor {
         let _ = serve_info(&valid_until.command, &redlock, &self.callers, &self.withheld);
         if let Err(outcome) = self.wait_until_due().await {
             self.exit(outcome).await;
-            return Ok(());
+            return;
         }
         let command = self.args.command.clone();
         let prepared = async {
@@ -138,9 +151,8 @@ impl Supervisor {
         };
         self.exit(outcome).await;
         // The launcher exits now, but the slowest nodes may still need to receive the release.
-        close_stderr()?;
+        close_stderr();
         let _ = redlock.close(CLOSE_TIMEOUT).await;
-        Ok(())
     }
 
     /// Makes the launcher exit, once all messages have been written.
@@ -214,7 +226,16 @@ impl Supervisor {
         // Daemons started by the command may still be running. Tell them that the lock is no longer
         // held.
         let _ = lock.valid_until.write(Duration::ZERO);
+        let exit = run.as_ref().ok().and_then(|shutdown| shutdown.command);
         let (run, ending) = judge(run, &self.args.success_codes, lock.guard.is_valid());
+        if let (Some(CommandExit::Exited(code)), Ok(Ok(CommandExit::Killed(signal)))) = (exit, &run)
+        {
+            say(format_args!(
+                "{}: exit status {code} does not count as a success, because the run was interrupted by {}",
+                self.args.subject(),
+                signals::name(*signal)
+            ));
+        }
         journal.end(ending);
         let outcome = self.finish(redlock, lock, run, until).await;
         journal.close().await;
@@ -281,6 +302,7 @@ impl Supervisor {
                 Ok(()) => return,
                 Err(error) => describe(&error),
             },
+            never = explain_pending_record(&self.args, &lock.events) => never,
             _ = self.listener.cancelled() => {
                 let failures = lock.events.record_failure_reason().unwrap_or_default();
                 format!("quorlock was interrupted{failures}")
@@ -290,6 +312,22 @@ impl Supervisor {
         say(format_args!(
             "{names} succeeded for `{run_id}`, but may run again because too few nodes recorded the success: {why}"
         ));
+    }
+}
+
+/// Prints one message if the nodes are slow to store the completion record. Never returns.
+async fn explain_pending_record<T>(args: &RunArgs, events: &EventWatcher) -> T {
+    let is_watched = args.verbose || is_stderr_watched();
+    sleep(if is_watched { PROGRESS_DELAY } else { QUIET_RECORD_WAIT }).await;
+    loop {
+        if let Some(failures) = events.record_failure_reason() {
+            say(format_args!(
+                "waiting: {} has succeeded, but too few nodes have recorded that yet{failures}",
+                args.subject()
+            ));
+            return pending().await;
+        }
+        sleep(PROGRESS_DELAY).await;
     }
 }
 
@@ -367,10 +405,9 @@ impl From<CommandExit> for Outcome {
     }
 }
 
-/// Reports that another client holds the lock, but only with `--verbose`, because cron would email
-/// the output.
+/// Reports that another client holds the lock.
 fn report_held(args: &RunArgs) -> Outcome {
-    if args.verbose {
+    if args.shows_notices() {
         say(format_args!("{}: skipped: another client holds the lock", args.subject()));
     }
     Outcome::Exit(args.busy_code)

@@ -1,36 +1,51 @@
 //! The supervisor's event loop, which forwards signals to the running command and carries out the
-//! decisions of `shutdown.rs`.
+//! decisions of `stopping.rs` and `shutdown.rs`.
 
-use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
+use std::{io, mem};
 
 use quorlock::LostReason;
 use quorlock::seam::cli::job::MIN_VALIDITY;
 use rustix::process::{Pid, Signal};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use crate::print::say;
 use crate::run::RunArgs;
 use crate::run::command::Children;
 use crate::run::link::{Notice, Report};
-use crate::run::listener::{Listener, Relay, SignalEvent};
+use crate::run::listener::{Listener, SignalEvent};
 use crate::run::lock::Lock;
-use crate::run::shutdown::{Cause, ShutdownState, Step};
+use crate::run::shutdown::{Cause, CommandExit, OrphanPolicy, ShutdownState, Step};
+use crate::run::stopping::{Delivery, Relay, Sender, StopState};
 use crate::unix::close_stdin_and_stdout;
-use crate::unix::signals::boot_time;
+use crate::unix::signals::{
+    Actions, Received, TERMINATION_SIGNALS, boot_time, child_events, is_ignored_by_caller,
+};
 use crate::unix::system::Alarm;
 
 /// How often to poll for orphaned processes. Only Linux notifies us when they exit.
 const ORPHAN_POLL: Duration = Duration::from_millis(20);
+/// How often to look for new orphans during a shutdown. Linux does not announce an adoption.
+const ADOPTION_POLL: Duration = Duration::from_millis(250);
+/// How long a nested run reaps no processes after a signal from its job. The enclosing supervisor
+/// receives that signal too, and can identify the sender only until it has been reaped.
+const NESTED_REAP_DELAY: Duration = Duration::from_millis(500);
+/// The largest number of processes that a message names.
+const MAX_NAMED: usize = 3;
 
 struct Watch<'a> {
+    args: &'a RunArgs,
     lock: &'a mut Lock,
     listener: &'a mut Listener,
     children: Children,
     shutdown: ShutdownState,
+    stop: StopState,
     relay: Relay,
+    /// Whether Ctrl-Z has been repeated for the command's own group, and SIGCONT has not.
+    is_own_group_suspended: bool,
+    /// When the [`NESTED_REAP_DELAY`] ends.
+    reap_at: Option<Duration>,
 }
 
 /// Runs the command, and returns once it has exited or been terminated and the lock can be
@@ -55,16 +70,25 @@ pub(crate) async fn run(
     let alarm = Alarm::new()?;
     // Install the handler before the command starts. The caller may have ignored SIGCHLD, in which
     // case the kernel would discard the exit status.
-    let mut child = signal(SignalKind::child())?;
+    let mut child = child_events()?;
     let mut shutdown = ShutdownState::new(boot_time(), validity, args.max_hold);
     lock.publish();
     listener.report(Report::Started { command: children.tree.command.as_raw_pid() });
     shutdown.waits_for_all = args.wait_for_group;
-    shutdown.is_once = args.run.run_id().is_some();
-    let mut watch = Watch { lock, listener, children, shutdown, relay: Relay::default() };
+    let mut watch = Watch {
+        args,
+        lock,
+        listener,
+        children,
+        shutdown,
+        stop: StopState::new(args.run.run_id().is_some()),
+        relay: Relay::default(),
+        is_own_group_suspended: false,
+        reap_at: None,
+    };
     watch.catch_up();
     watch.children.start(stdin, args, watch.lock)?;
-    close_stdin_and_stdout()?;
+    close_stdin_and_stdout();
     let mut lost = watch.lock.guard.lost();
     let mut events = watch.lock.events.subscribe();
     while let Some(time) = watch.act() {
@@ -82,11 +106,7 @@ pub(crate) async fn run(
             }
         }
     }
-    // A signal sent to the whole group may have made the command exit before this process read its
-    // own copy.
-    while let Some(received) = watch.listener.signals.pending() {
-        watch.record_signal(received.signal());
-    }
+    watch.shutdown.interrupted_by = watch.stop.interruption().map(Signal::as_raw);
     Ok(watch.shutdown)
 }
 
@@ -97,13 +117,28 @@ impl Watch<'_> {
         if let Some(deadline) = self.lock.publish() {
             self.shutdown.extended(deadline);
         }
-        while let Some(signal) = self.relay.due(boot_time()) {
-            self.send(signal);
+        while let Some(received) = self.relay.due(boot_time()) {
+            self.forward(received);
         }
+        if self.reap_at.take_if(|at| *at <= boot_time()).is_some() {
+            self.reap_now();
+        }
+        self.shutdown.orphans = self.stop.orphan_policy();
         loop {
             match self.shutdown.step(boot_time()) {
                 Step::Wait(time) => {
-                    return Some(self.relay.next().map_or(time, |next| next.min(time)));
+                    let next_poll = self.signal_orphans();
+                    if self.stop.take_explanation(boot_time()) {
+                        self.explain_wait();
+                    }
+                    let times = [
+                        Some(time),
+                        next_poll,
+                        self.stop.explain_at(),
+                        self.relay.next(),
+                        self.reap_at,
+                    ];
+                    return times.into_iter().flatten().min();
                 }
                 Step::Terminate(cause) => {
                     self.record_loss();
@@ -119,27 +154,55 @@ impl Watch<'_> {
         }
     }
 
+    /// Passes on a request to stop to the command's orphans. Returns when to look for new ones.
+    fn signal_orphans(&mut self) -> Option<Duration> {
+        if self.shutdown.orphans != OrphanPolicy::Wait || self.shutdown.has_begun() {
+            return None;
+        }
+        let tree = self.children.tree;
+        for orphan in self.stop.orphans_to_signal(&tree.orphans(), |pid| tree.inspect(pid)) {
+            tree.terminate_orphan(orphan);
+        }
+        Some(boot_time() + ADOPTION_POLL)
+    }
+
+    /// Names the processes that keep the lock although the command has exited.
+    fn explain_wait(&self) {
+        let tree = self.children.tree;
+        let orphans = tree.orphans();
+        if orphans.is_empty() || self.stop.has_succeeded() && !self.args.shows_notices() {
+            return;
+        }
+        let names: Vec<_> = orphans.iter().take(MAX_NAMED).map(|pid| tree.describe(*pid)).collect();
+        let mut names = names.join(", ");
+        if orphans.len() > MAX_NAMED {
+            names += &format!(" and {} more", orphans.len() - MAX_NAMED);
+        }
+        let outlook = if self.shutdown.has_begun() {
+            "; SIGKILL follows within one TTL"
+        } else if self.shutdown.orphans == OrphanPolicy::Wait {
+            "; another Ctrl-C or SIGTERM leads to SIGKILL within one TTL"
+        } else {
+            " (--wait-for-group)"
+        };
+        say(format_args!(
+            "waiting: the command has exited, but quorlock still holds {} for {names}{outlook}",
+            self.args.quoted_names()
+        ));
+    }
+
     /// Forwards group signals that arrived before the command was started. `ql-exec` still has
     /// signals blocked at this point, so sending a duplicate is harmless.
     fn catch_up(&mut self) {
         while let Some(received) = self.listener.signals.pending() {
             self.relay.observe(received, boot_time());
-            if let Some(signal) = received.signal() {
-                self.send(signal);
-            }
+            self.forward(received);
         }
     }
 
     fn handle(&mut self, event: SignalEvent) {
         match event {
-            SignalEvent::Observed(received) => {
-                // On other systems, the supervisor has its own process group and also matches
-                // `pkill quorlock`, so it can receive signals that the command did not.
-                if cfg!(linux) {
-                    self.relay.observe(received, boot_time());
-                }
-                self.record_signal(received.signal());
-            }
+            SignalEvent::Observed(received) => self.observe(received),
             SignalEvent::Launcher(Some(Notice::Signal(received))) => {
                 self.relay.report(received, boot_time());
             }
@@ -149,29 +212,104 @@ impl Watch<'_> {
                 if self.listener.launcher_resumed() {
                     #[cfg(not(linux))]
                     self.children.terminal.launcher_resumed();
+                    // Without a shell, Ctrl-Z does not stop the launcher, and nobody sends SIGCONT.
+                    if mem::take(&mut self.is_own_group_suspended) {
+                        self.children.tree.signal_own_group(Signal::CONT);
+                    }
                 }
             }
             SignalEvent::Launcher(None) => self.shutdown.is_launcher_gone = true,
         }
     }
 
-    fn send(&mut self, signal: Signal) {
-        self.children.signal(signal);
-        self.record_signal(Some(signal));
-    }
-
-    /// Records that the command received `signal`.
-    fn record_signal(&mut self, signal: Option<Signal>) {
-        self.shutdown.got_sigterm |= signal == Some(Signal::TERM);
-        let interrupts = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
-        if let Some(signal) = signal.filter(|signal| interrupts.contains(signal)) {
-            self.shutdown.interrupted_by = Some(signal.as_raw());
+    /// Handles a signal that this process has received itself.
+    fn observe(&mut self, received: Received) {
+        let now = boot_time();
+        // On other systems, the supervisor has its own process group and also matches
+        // `pkill quorlock`, so it can receive signals that the command did not.
+        let Some(delivery) = self.delivery(received, cfg!(linux)) else { return };
+        if delivery.is_to_group {
+            self.relay.observe(received, now);
+        }
+        self.stop.record(delivery, now);
+        if delivery.sender == Sender::Job {
+            self.listener.expect_echo(received);
+            if self.args.is_nested && TERMINATION_SIGNALS.contains(&delivery.signal) {
+                self.reap_at.get_or_insert(now + NESTED_REAP_DELAY);
+            }
+        }
+        if delivery.is_for_own_group() {
+            self.children.tree.signal_own_group(delivery.signal);
+            self.follow_job_control(delivery.signal);
         }
     }
 
-    fn reap(&mut self) -> bool {
+    /// Tracks Ctrl-Z and `fg`. Once the command has exited, the launcher stops with its orphans.
+    fn follow_job_control(&mut self, signal: Signal) {
+        if !matches!(signal, Signal::TSTP | Signal::CONT) {
+            return;
+        }
+        self.is_own_group_suspended = signal == Signal::TSTP;
+        match (self.children.exit, signal) {
+            (None, _) => {}
+            (Some(_), Signal::TSTP) => self.listener.stopped(),
+            (Some(_), _) => self.listener.continued(),
+        }
+    }
+
+    fn observe_pending(&mut self) {
+        while let Some(received) = self.listener.signals.pending() {
+            self.observe(received);
+        }
+    }
+
+    /// Sends the command a signal that it has not received.
+    fn forward(&mut self, received: Received) {
+        let Some(delivery) = self.delivery(received, false) else { return };
+        self.stop.record(delivery, boot_time());
+        self.children.signal(delivery.signal);
+    }
+
+    /// Looks up what the rules need to know about a signal.
+    fn delivery(&self, received: Received, is_to_group: bool) -> Option<Delivery> {
+        let signal = received.signal()?;
+        let sender = match received.sender.try_into().ok().and_then(Pid::from_raw) {
+            Some(pid) if self.children.contains(pid) => Sender::Job,
+            None if cfg!(linux) => Sender::Terminal,
+            _ => Sender::Other,
+        };
+        let is_running = self.children.exit.is_none();
+        let command = self.children.tree.command;
+        Some(Delivery {
+            signal,
+            sender,
+            is_to_group,
+            is_ignored_by_caller: is_ignored_by_caller(signal),
+            is_ignored_by_command: is_running && Actions::of(command).ignores(signal),
+        })
+    }
+
+    fn reap(&mut self) {
+        // Neither the command nor a signal's sender can be inspected once it has been reaped.
+        self.observe_pending();
+        if self.reap_at.is_none() {
+            self.reap_now();
+        }
+    }
+
+    /// Reaps the processes that have exited, and returns whether none remain.
+    fn reap_now(&mut self) -> bool {
         self.shutdown.is_empty = self.children.reap(self.listener);
+        // A group signal may have arrived in between, and made the command exit.
+        self.observe_pending();
         self.shutdown.command = self.children.exit;
+        match self.children.exit {
+            Some(CommandExit::Exited(code)) if self.args.success_codes.contains(&code) => {
+                self.stop.command_exited(CommandExit::Exited(0), boot_time());
+            }
+            Some(exit) => self.stop.command_exited(exit, boot_time()),
+            None => {}
+        }
         self.shutdown.is_empty
     }
 
@@ -187,7 +325,7 @@ impl Watch<'_> {
     fn kill(&mut self) {
         self.record_loss();
         self.shutdown.begin(Cause::Lost(LostReason::Expired));
-        let denied = self.children.tree.kill_all(|| self.reap());
+        let denied = self.children.tree.kill_all(|| self.reap_now());
         if !denied.is_empty() {
             let ids: Vec<_> = denied.into_iter().map(Pid::as_raw_pid).collect();
             say(format_args!(

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use crate::config::Withheld;
 use crate::failure::{Code, Failure};
+use crate::unix::SetupStep;
 use crate::unix::system::{Contact, ancestor_supervisors, unnamed_file};
 
 /// The timeout for a supervisor's reply. Only a stopped process takes longer.
@@ -149,7 +150,7 @@ pub(crate) struct ValidUntil(File);
 
 impl ValidUntil {
     pub(crate) fn new() -> io::Result<Self> {
-        unnamed_file().map(Self)
+        unnamed_file().map(Self).step("create a file for the lock's deadline")
     }
 
     pub(crate) fn file(&self) -> &File {

@@ -28,8 +28,8 @@ pub(crate) use tempfile::tempfile as unnamed_file;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use crate::unix::SUPERVISORS_VARIABLE;
 use crate::unix::signals::{KILL_TIMEOUT, Received, boot_time};
+use crate::unix::{Orphan, SUPERVISORS_VARIABLE, SetupStep};
 
 /// The longest that an overdue alarm can be delayed after a suspended host wakes up.
 const ALARM_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ const JOB_SIGNALS: [Signal; 8] = [
 
 /// Returns a command that runs this program again in a new process group, with `name` as `argv[0]`.
 pub(crate) fn reexec(name: &str) -> io::Result<Command> {
-    let mut command = Command::new(env::current_exe()?);
+    let mut command = Command::new(env::current_exe().step("find the quorlock executable")?);
     command.arg0(name).process_group(0);
     Ok(command)
 }
@@ -65,6 +65,37 @@ impl Tree {
         let _ = send(self.command, signal);
     }
 
+    /// Signals the command's process group.
+    pub(crate) fn signal_own_group(self, signal: Signal) {
+        let _ = kill_process_group(self.command, signal);
+    }
+
+    /// Returns whether `pid` is in the command's process group.
+    pub(crate) fn contains(self, pid: Pid) -> bool {
+        getpgid(Some(pid)) == Ok(self.command)
+    }
+
+    /// Returns the group's ID while it has members. They cannot be listed, so the whole group counts
+    /// as one orphan.
+    pub(crate) fn orphans(self) -> Vec<Pid> {
+        self.has_orphans().then_some(self.command).into_iter().collect()
+    }
+
+    /// Reports that no signal is known to have reached the group, whose members may ignore it.
+    pub(crate) fn inspect(self, _group: Pid) -> Orphan {
+        Orphan::default()
+    }
+
+    /// Names the group for a message.
+    pub(crate) fn describe(self, group: Pid) -> String {
+        format!("process group {}", group.as_raw_pid())
+    }
+
+    /// Sends SIGTERM to the whole group.
+    pub(crate) fn terminate_orphan(self, _group: Pid) {
+        self.terminate();
+    }
+
     /// Returns whether the command's group still has members. When this process has no children
     /// left, any members are orphans.
     pub(crate) fn has_orphans(self) -> bool {
@@ -75,7 +106,7 @@ impl Tree {
     /// number of signals needed to kill them all, which is always 1.
     pub(crate) fn terminate(self) -> usize {
         for signal in [Signal::TERM, Signal::CONT] {
-            let _ = kill_process_group(self.command, signal);
+            self.signal_own_group(signal);
         }
         1
     }
@@ -181,7 +212,8 @@ pub(crate) struct Contact(TempDir);
 impl Contact {
     pub(crate) fn new() -> io::Result<Self> {
         let private = Permissions::from_mode(0o700);
-        tempfile::Builder::new().prefix("quorlock").permissions(private).tempdir().map(Self)
+        let directory = tempfile::Builder::new().prefix("quorlock").permissions(private).tempdir();
+        directory.map(Self).step("create a temporary directory")
     }
 
     /// Returns the environment variable that lists the sockets of all enclosing supervisors for the

@@ -12,23 +12,40 @@ use std::time::Duration;
 use nix::sys::signal::{SigSet, Signal, raise};
 #[cfg(target_os = "linux")]
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use rustix::process::{self, Pid};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
+use tokio::signal::unix::{self, SignalKind};
+
+use crate::unix::SetupStep;
+
+/// The signals that ask a process to exit.
+pub(crate) const TERMINATION_SIGNALS: [process::Signal; 4] =
+    [process::Signal::HUP, process::Signal::INT, process::Signal::QUIT, process::Signal::TERM];
 
 /// How long to wait for another process to exit after SIGKILL. A process that is blocked on a disk
 /// or a file server can take longer.
 pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Blocks the signals that are meant for the command, except those that were ignored at startup.
-/// Child processes inherit the mask. Must be called while there is only one thread.
+/// Blocks the signals that are meant for the command. That includes ignored ones, because the
+/// command may install a handler for them. Child processes inherit the mask. Must be called while
+/// there is only one thread.
 pub(crate) fn block() -> io::Result<()> {
     let mut set = SigSet::all();
-    // SIGPIPE was ignored by Rust's runtime, not by the caller.
-    let ignored = ignored(&status()).into_iter().filter(|it| *it != Signal::SIGPIPE);
     // The supervisor needs SIGCHLD to notice that the command has exited, so unblock it even if the
     // caller blocked it.
-    ignored.chain([Signal::SIGCHLD]).for_each(|signal| set.remove(signal));
-    Ok(set.thread_set_mask()?)
+    set.remove(Signal::SIGCHLD);
+    set.thread_set_mask().step("block signals")
+}
+
+/// Installs a handler for SIGCHLD, and returns its events. Must be called inside a runtime.
+pub(crate) fn child_events() -> io::Result<unix::Signal> {
+    unix::signal(SignalKind::child()).step("install a handler for SIGCHLD")
+}
+
+/// Returns the name of the signal with this number, such as `SIGTERM`.
+pub(crate) fn name(number: i32) -> &'static str {
+    Signal::try_from(number).map_or("a signal", Signal::as_str)
 }
 
 /// Undoes [`block`].
@@ -68,10 +85,9 @@ pub(crate) struct InitSignals {
 impl InitSignals {
     /// Returns `None` unless this process is PID 1. Must be called while there is only one thread.
     pub(crate) fn catch() -> Option<Self> {
-        rustix::process::getpid().is_init().then_some(())?;
-        let mut set =
-            SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM]);
-        ignored(&status()).into_iter().for_each(|signal| set.remove(signal));
+        process::getpid().is_init().then_some(())?;
+        let signals = TERMINATION_SIGNALS.into_iter().filter(|it| !is_ignored_by_caller(*it));
+        let set: SigSet = signals.filter_map(|it| Signal::try_from(it.as_raw()).ok()).collect();
         let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
         let pending = SignalFd::with_flags(&set, flags).ok()?;
         let previous_mask = set.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_BLOCK).ok()?;
@@ -94,16 +110,52 @@ impl Drop for InitSignals {
     }
 }
 
-/// Reads `/proc/self/status`. macOS has no such file and does not need it, because it discards an
-/// ignored signal even when the signal is blocked.
-fn status() -> String {
-    std::fs::read_to_string("/proc/self/status").unwrap_or_default()
+/// Returns whether this process was started with `signal` ignored, as `nohup` does for SIGHUP.
+pub(crate) fn is_ignored_by_caller(signal: process::Signal) -> bool {
+    // SIGPIPE was ignored by Rust's runtime, not by the caller.
+    signal != process::Signal::PIPE && Actions::read("/proc/self/status").ignores(signal)
 }
 
-fn ignored(status: &str) -> Vec<Signal> {
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();
-    Signal::iterator().filter(|signal| mask >> (*signal as i32 - 1) & 1 == 1).collect()
+/// The signals that a process is known to ignore or to handle.
+///
+/// Nothing is known on macOS, which has no `/proc`. The signals that the caller ignores never arrive
+/// there, because macOS discards them even while they are blocked.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Actions {
+    ignored: u128,
+    handled: u128,
+}
+
+impl Actions {
+    pub(crate) fn of(process: Pid) -> Self {
+        Self::read(&format!("/proc/{}/status", process.as_raw_pid()))
+    }
+
+    fn read(path: &str) -> Self {
+        Self::parse(&String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()))
+    }
+
+    /// Parses the contents of `/proc/PID/status`.
+    pub(crate) fn parse(status: &str) -> Self {
+        let mask = |field: &str| {
+            let digits = status.lines().find_map(|line| line.strip_prefix(field));
+            digits.and_then(|it| u128::from_str_radix(it.trim(), 16).ok()).unwrap_or_default()
+        };
+        Self { ignored: mask("SigIgn:"), handled: mask("SigCgt:") | mask("SigBlk:") }
+    }
+
+    pub(crate) fn ignores(self, signal: process::Signal) -> bool {
+        self.ignored & bit(signal) != 0
+    }
+
+    /// Returns whether the process has a handler for `signal`, or blocks it in order to read it.
+    pub(crate) fn handles(self, signal: process::Signal) -> bool {
+        self.handled & bit(signal) != 0
+    }
+}
+
+fn bit(signal: process::Signal) -> u128 {
+    1 << (signal.as_raw() - 1)
 }
 
 /// A signal that this process received. If two processes receive equal values, the signal is
@@ -116,13 +168,13 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    pub(crate) fn signal(self) -> Option<rustix::process::Signal> {
+    pub(crate) fn signal(self) -> Option<process::Signal> {
         let number = self.number.try_into().ok()?;
         // `from_named_raw` would reject real-time signals.
         #[cfg(linux)]
         return rustix_libc_wrappers::process::SignalExt::from_raw(number);
         #[cfg(not(linux))]
-        rustix::process::Signal::from_named_raw(number)
+        process::Signal::from_named_raw(number)
     }
 
     /// Returns whether one of the two is a stop signal and the other is SIGCONT.
@@ -151,10 +203,11 @@ mod tests {
     use crate::unix::system::Alarm;
 
     #[test]
-    fn ignored_signals_are_read_from_the_status_of_the_process() {
+    fn signal_actions_are_read_from_the_status_of_the_process() {
         // `nohup` ignores SIGHUP, and a shell ignores SIGINT and SIGQUIT in background jobs.
-        let ignored = ignored("Name:\tx\nSigBlk:\t00000000000000ff\nSigIgn:\t0000000000000007\n");
-        assert_eq!(ignored, [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT]);
+        let actions = Actions::parse("Name:\tx\nSigBlk:\t0002\nSigIgn:\t0007\nSigCgt:\t4000\n");
+        assert_eq!(TERMINATION_SIGNALS.map(|it| actions.ignores(it)), [true, true, true, false]);
+        assert_eq!(TERMINATION_SIGNALS.map(|it| actions.handles(it)), [false, true, false, true]);
     }
 
     #[tokio::test]

@@ -23,15 +23,18 @@ use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, getpid, getuid};
 use tempfile::NamedTempFile;
 
-use crate::unix::SUPERVISORS_VARIABLE;
 use crate::unix::linux::tree;
+use crate::unix::{SUPERVISORS_VARIABLE, SetupStep};
+
+/// The published deadline until the lock is acquired.
+const NOT_HELD: &[u8] = b"0.000\n";
 
 /// The supervisor's end of both channels. The variants differ in where they store the deadline.
 pub(crate) enum Contact {
     /// The deadline is the name of one of the supervisor's threads. This needs no writable
     /// directory or disk space, and it disappears with the supervisor.
     ThreadName { file: File, path: PathBuf, is_hidden: bool },
-    /// The deadline is in a temporary file, because `/proc` hides the supervisor.
+    /// The deadline is in a temporary file, because `/proc` hides the supervisor or is read-only.
     File(NamedTempFile),
 }
 
@@ -41,6 +44,12 @@ impl Contact {
         if is_hidden && let Some(file) = public_file() {
             return Ok(Self::File(file));
         }
+        Self::thread_name(is_hidden)
+            .or_else(|error| public_file().map(Self::File).ok_or(error))
+            .step("provide QUORLOCK_VALID_UNTIL in /proc or in a temporary directory")
+    }
+
+    fn thread_name(is_hidden: bool) -> io::Result<Self> {
         let (send, thread) = channel();
         thread::Builder::new().spawn(move || {
             let _ = send.send(read_link("/proc/thread-self"));
@@ -50,7 +59,9 @@ impl Contact {
         })?;
         let thread = thread.recv().map_err(io::Error::other)??;
         let path = Path::new("/proc").join(thread).join("comm");
-        Ok(Self::ThreadName { file: File::options().write(true).open(&path)?, path, is_hidden })
+        let mut file = File::options().write(true).open(&path)?;
+        file.write_all(NOT_HELD)?;
+        Ok(Self::ThreadName { file, path, is_hidden })
     }
 
     /// Returns a warning if the command may be unable to read the deadline.
@@ -128,7 +139,7 @@ fn public_file() -> Option<NamedTempFile> {
             tempfile::Builder::new().prefix("quorlock-valid-until-").tempfile_in(directory)?;
         file.as_file().set_permissions(Permissions::from_mode(0o444))?;
         // Allocate the file's only block now, so that a full disk cannot fail a later update.
-        file.as_file().write_all_at(b"0.000\n", 0)?;
+        file.as_file().write_all_at(NOT_HELD, 0)?;
         io::Result::Ok(file)
     };
     let runtime = ["RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR"].into_iter().filter_map(env::var_os);

@@ -26,6 +26,7 @@ use tokio::io::unix::AsyncFd;
 
 pub(crate) use self::contact::{Contact, ancestor_supervisors};
 pub(crate) use self::tree::Tree;
+use crate::unix::SetupStep;
 use crate::unix::signals::Received;
 
 /// Returns a command that runs this program again with `name` as `argv[0]`. It works even if the
@@ -39,8 +40,10 @@ pub(crate) fn reexec(name: &str) -> io::Result<Command> {
 /// Makes this process a subreaper, so that daemons remain its descendants. Also makes it
 /// non-dumpable, so that other processes of the same user cannot read its passwords.
 pub(crate) fn supervise() -> io::Result<()> {
-    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-    Ok(set_child_subreaper(Some(getpid()))?)
+    set_child_subreaper(Some(getpid()))
+        .step("track the command's processes (PR_SET_CHILD_SUBREAPER)")?;
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)
+        .step("hide passwords from other processes (PR_SET_DUMPABLE)")
 }
 
 /// Creates an in-memory file.
@@ -96,7 +99,8 @@ impl Alarm {
     /// Must be called inside a runtime.
     pub(crate) fn new() -> io::Result<Self> {
         let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
-        Ok(Self(register(timerfd_create(TimerfdClockId::Boottime, flags)?)?))
+        let timer = timerfd_create(TimerfdClockId::Boottime, flags).map_err(io::Error::from);
+        timer.and_then(register).map(Self).step("create a timer on the boot clock (timerfd)")
     }
 
     /// Waits until `time`. Returns immediately if it has already passed.

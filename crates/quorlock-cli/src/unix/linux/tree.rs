@@ -8,18 +8,25 @@ use std::iter::successors;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, PidfdFlags, Signal, getpid, kill_process, pidfd_open, pidfd_send_signal,
+    Pid, PidfdFlags, Signal, getpid, kill_process, kill_process_group, pidfd_open,
+    pidfd_send_signal,
 };
 
-use crate::unix::signals::KILL_TIMEOUT;
+use crate::unix::Orphan;
+use crate::unix::signals::{Actions, KILL_TIMEOUT};
 
 /// The batch size for opening pidfds, chosen to stay below the limit on open files.
 const MAX_OPEN_PIDFDS: usize = 500;
+/// SIGTERM, followed by SIGCONT to wake a process that is stopped.
+const TERMINATE: [Signal; 2] = [Signal::TERM, Signal::CONT];
+/// The unit of the times in `/proc/PID/stat`, in milliseconds.
+const TICK_MS: u64 = 10;
 
 /// The command and its descendants.
 #[derive(Clone, Copy)]
@@ -31,6 +38,50 @@ impl Tree {
     /// Forwards a signal to the command, which must not have been reaped yet.
     pub(crate) fn signal(self, signal: Signal) {
         let _ = kill_process(self.command, signal);
+    }
+
+    /// Signals the process group that the command has started, if there is one.
+    pub(crate) fn signal_own_group(self, signal: Signal) {
+        // The group's ID cannot be reused while one of our children is a member.
+        if children(getpid()).into_iter().any(|pid| group(pid) == Some(self.command.as_raw_pid())) {
+            let _ = kill_process_group(self.command, signal);
+        }
+    }
+
+    /// Returns whether `pid` is a descendant of this process.
+    pub(crate) fn contains(self, pid: Pid) -> bool {
+        is_descendant(pid, getpid())
+    }
+
+    /// Lists the processes that this process has adopted. The command must have been reaped.
+    pub(crate) fn orphans(self) -> Vec<Pid> {
+        children(getpid())
+    }
+
+    /// Reads the state of one of the [`orphans`](Self::orphans).
+    pub(crate) fn inspect(self, orphan: Pid) -> Orphan {
+        let groups = [group(getpid()), Some(self.command.as_raw_pid())];
+        // The kernel rounds the start time down.
+        let ticks = stat(orphan, StatField::StartTime).map_or(0, |ticks: u64| ticks + 1);
+        Orphan {
+            gets_group_signals: groups.contains(&group(orphan)),
+            started_by: Duration::from_millis(ticks * TICK_MS),
+            actions: Actions::of(orphan),
+        }
+    }
+
+    /// Names one of the [`orphans`](Self::orphans) for a message.
+    pub(crate) fn describe(self, orphan: Pid) -> String {
+        let id = orphan.as_raw_pid();
+        match read_proc(orphan, "comm") {
+            Some(name) => format!("process {id} (`{}`)", name.trim_end()),
+            None => format!("process {id}"),
+        }
+    }
+
+    /// Sends SIGTERM to one of the [`orphans`](Self::orphans), but not to its children.
+    pub(crate) fn terminate_orphan(self, orphan: Pid) {
+        Family { parent: getpid(), children: vec![orphan] }.send(&TERMINATE);
     }
 
     /// Returns `false`, because a subreaper adopts all orphans as its own children.
@@ -50,7 +101,7 @@ impl Tree {
             known = families.len();
             families.extend(next);
         }
-        families.iter().for_each(|family| drop(family.send(&[Signal::TERM, Signal::CONT])));
+        families.iter().for_each(|family| drop(family.send(&TERMINATE)));
         families.iter().map(|family| family.children.len()).sum()
     }
 
@@ -191,10 +242,33 @@ pub(crate) fn parents() -> impl Iterator<Item = Pid> {
 
 /// Returns the parent of `pid`, or `None` if the process does not exist or has no visible parent.
 fn parent(pid: Pid) -> Option<Pid> {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
+    Pid::from_raw(stat(pid, StatField::Parent)?)
+}
+
+/// Returns the process group of `pid`. That is 0 if the group's leader is outside this PID
+/// namespace, which rustix's `getpgid` cannot express.
+fn group(pid: Pid) -> Option<i32> {
+    let pid = nix::unistd::Pid::from_raw(pid.as_raw_pid());
+    Some(nix::unistd::getpgid(Some(pid)).ok()?.as_raw())
+}
+
+/// The index of a field of `/proc/PID/stat`, among those that follow the process name.
+enum StatField {
+    Parent = 1,
+    StartTime = 19,
+}
+
+fn stat<T: FromStr>(pid: Pid, field: StatField) -> Option<T> {
+    let stat = read_proc(pid, "stat")?;
     // The process name is in parentheses and may itself contain spaces and parentheses.
     let (_, after_name) = stat.rsplit_once(')')?;
-    Pid::from_raw(after_name.split_whitespace().nth(1)?.parse().ok()?)
+    after_name.split_whitespace().nth(field as usize)?.parse().ok()
+}
+
+/// Reads a file that contains the process name, which the kernel may have cut within a character.
+fn read_proc(pid: Pid, file: &str) -> Option<String> {
+    let bytes = fs::read(format!("/proc/{}/{file}", pid.as_raw_pid())).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 #[cfg(test)]

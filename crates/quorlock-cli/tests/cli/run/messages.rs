@@ -1,10 +1,12 @@
-//! The messages that `run` prints while it waits for a lock and after it loses one.
+//! The messages that `run` prints when it waits, skips the command or loses its lock.
 
+use std::io::pipe;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
 use super::screen::Screen;
+use crate::environment::cli;
 use crate::support::{Nodes, Process, Started, text, until};
 
 /// Runs a command under a lock with a short TTL, calls `cause_loss`, and returns the error message
@@ -81,6 +83,64 @@ fn the_reason_for_waiting_is_printed_on_a_terminal_but_not_under_cron() {
     nodes.freeze_only(&[0, 2, 4]);
     wait("\"$QUORLOCK\" run deploy -- true")
         .wait_for("waiting: too few nodes are ready to grant locks (");
+}
+
+#[test]
+fn giving_up_on_a_held_lock_is_reported_only_on_a_terminal() {
+    let nodes = Nodes::shared();
+    let holder = Started::new(&mut nodes.script("gives-up", "echo held; sleep 300"));
+    assert_eq!(holder.line(), "held");
+    for option in ["--no-wait", "--wait=2s"] {
+        let run = ["quorlock", "run", option, "gives-up", "--", "true"];
+        Screen::start(&run, |command| command.env("QUORLOCK_NODES", nodes.urls()))
+            .wait_for("`gives-up`: skipped: another client holds the lock");
+        let output = nodes.run([option, "gives-up", "--", "true"]).output().unwrap();
+        assert_eq!((output.status.code(), text(&output).as_str()), (Some(75), ""), "{option}");
+    }
+}
+
+#[test]
+fn wait_for_group_is_explained_on_a_terminal_but_not_under_cron() {
+    let nodes = Nodes::shared();
+    let run = ["quorlock", "run", "--wait-for-group", "explained", "--", "sh", "-c", "sleep 60 &"];
+    let mut screen = Screen::start(&run, |command| command.env("QUORLOCK_NODES", nodes.urls()));
+    let output = nodes.script("--wait-for-group unexplained", "sleep 4 &").output().unwrap();
+    assert_eq!((output.status.code(), text(&output).as_str()), (Some(0), ""));
+    screen.wait_for("quorlock still holds `explained` for process ");
+}
+
+#[test]
+fn the_wait_for_a_completion_record_is_explained_even_under_cron() {
+    let nodes = Nodes::with(1, "");
+    let (stdin, keep_running) = pipe().unwrap();
+    let mut job = nodes.shell("exec quorlock run --once 1 a -- sh -c 'echo ready; cat' 2>&1");
+    let mut job = Started::new(job.stdin(stdin));
+    assert_eq!(job.line(), "ready");
+    nodes.freeze_only(&[0]);
+    drop(keep_running);
+    let message = job.line();
+    assert!(message.contains("waiting: `a` for `1` has succeeded, but too few"), "{message}");
+    assert!(message.contains(&format!(":{}/0: ", nodes.first_address().port())), "{message}");
+    nodes.freeze_only(&[]);
+    assert_eq!((job.wait().code(), job.line().as_str()), (Some(0), ""));
+}
+
+#[test]
+fn the_error_about_a_different_program_suggests_an_option_that_works() {
+    let nodes = Nodes::shared();
+    let run = |args: &str| text(&nodes.run(args.split(' ')).output().unwrap());
+    run("--once 1 trial -- pwd");
+    let error = run("--once 1 trial -- echo real");
+    assert!(error.contains("pass --force"), "{error}");
+    assert_eq!(run("--force --once 1 trial -- echo real"), "real\n");
+}
+
+#[test]
+fn the_help_and_the_man_page_say_how_to_avoid_the_quarantine_in_ci() {
+    for args in ["--help", "help run", "man"] {
+        let help = text(&cli().args(args.split(' ')).output().unwrap());
+        assert!(help.contains("?quarantine=off"), "{args}");
+    }
 }
 
 #[test]

@@ -80,6 +80,20 @@ fn ctrl_c_and_ctrl_backslash_terminate_the_command() {
 }
 
 #[test]
+fn the_keyboard_reaches_a_command_that_starts_its_own_process_group() {
+    assert_same_output(
+        &["timeout"],
+        &[
+            ("$RUN timeout 1m sh -c 'echo go; exec sleep 60'\n", "\ngo"),
+            (CTRL_Z, PROMPT),
+            ("fg\n", "60'\n"),
+            (CTRL_C, PROMPT),
+            ("echo code $?\n", PROMPT),
+        ],
+    );
+}
+
+#[test]
 fn a_command_that_traps_ctrl_c_receives_it_once() {
     let script = "$RUN sh -c 'trap \"echo INT\" INT; echo go; for i in 1 2 3 4 5 6; do sleep 0.1; done; exit 4'; echo $?\n";
     assert_same_output(&[], &[(script, "\ngo"), (CTRL_C, PROMPT)]);
@@ -215,6 +229,17 @@ fn ctrl_z_does_not_leave_the_command_stopped_without_a_shell() {
     std::thread::sleep(Duration::from_millis(100));
     screen.press("something\n");
     screen.wait_for("got something");
+}
+
+#[test]
+fn ctrl_z_does_not_leave_the_commands_own_group_stopped_without_a_shell() {
+    let script = "trap 'echo continued; kill $!' CONT; sleep 60 & echo go; wait";
+    let run = ["quorlock", "run", "own-group", "--", "timeout", "1m", "sh", "-c", script];
+    let mut screen =
+        Screen::start(&run, |command| command.env("QUORLOCK_NODES", Nodes::shared().urls()));
+    screen.wait_for("go");
+    screen.press(CTRL_Z);
+    screen.wait_for("continued");
 }
 
 #[test]
