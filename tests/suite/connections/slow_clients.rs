@@ -185,6 +185,60 @@ async fn g9_a_job_finishes_although_its_nodes_have_become_slow() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_call_keeps_waiting_if_its_prompt_nodes_show_that_the_lock_is_held() {
+    let (nodes, ..) = pipes(3);
+    let [holder, slow] = [(); 2].map(|()| Host::new(&nodes));
+    let guard = holder.redlock.lock("a").await.unwrap();
+    slow.become_slow(&[2, 2, 700]).await;
+    nodes[0].crash_intact();
+    slow.redlock.try_lock("b").await.unwrap_err();
+    sleep(1_000 * MS).await;
+    let error = slow.redlock.lock("a").wait_for(3_000 * MS).await.unwrap_err();
+    assert!(matches!(error, Error::Held { .. }), "{error}");
+    let call = tokio::spawn(slow.redlock.lock("a").into_future());
+    sleep(20_000 * MS).await;
+    assert!(slow.net.relay("node-1").requests() < 200, "the call should pause between probes");
+    slow.set_round_trips(&[2; 3]);
+    drop(guard);
+    assert!(matches!(timeout(2_000 * MS, call).await, Ok(Ok(Ok(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_probe_leaves_the_last_attempt_its_time() {
+    let (nodes, ..) = pipes(3);
+    let host = Host::new(&nodes);
+    host.become_slow(&[520; 3]).await;
+    let call = tokio::spawn(host.redlock.lock("a").wait_for(1_000 * MS).into_future());
+    sleep(400 * MS).await;
+    host.set_round_trips(&[300; 3]);
+    assert!(call.await.unwrap().unwrap().is_valid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g3_a_frozen_node_does_not_delay_a_job_whose_record_was_late() {
+    let (nodes, ..) = pipes(3);
+    let host = Host::new(&nodes);
+    let guard = host.redlock.lock("a").ttl(MINUTE).await.unwrap();
+    host.set_round_trips(&[700; 3]);
+    let freeze = async {
+        sleep(1_400 * MS).await;
+        nodes[2].pause();
+    };
+    let (recorded, ()) = tokio::join!(timeout(2_500 * MS, guard.record_success("1")), freeze);
+    assert!(matches!(recorded, Ok(Ok(()))), "{recorded:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_a_lookup_fails_within_ten_seconds_if_a_slow_server_stops() {
+    let (nodes, ..) = pipes(1);
+    let host = Host::with(&nodes, |builder| builder.ttl(10 * MINUTE));
+    host.set_round_trips(&[700]);
+    host.redlock.connect().await.unwrap();
+    nodes[0].pause();
+    assert!(matches!(timeout(10_010 * MS, host.redlock.successes("a", ["1"])).await, Ok(Err(_))));
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_node_that_replies_last_is_repaired() {
     for round_trips in [[700, 720, 760], [2, 2, 760], [2, 1_200, 1_500]] {
         let (nodes, ..) = pipes(3);

@@ -13,11 +13,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::error::NodeError;
 use crate::error::invalid_input::{InvalidInput, MAX_LABEL_BYTES};
+use crate::error::{NodeError, NodeErrorKind};
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, NodeRequest, Packed, RECORD_RETRY_PERIOD, Reply, Verb};
 use crate::quorum::node::WakePolicy;
+use crate::quorum::settings::NO_QUORUM_LIMIT;
 use crate::quorum::spec::LockSpec;
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Nodes};
@@ -234,16 +235,7 @@ async fn time_left(
 }
 
 pub(super) async fn lookup(nodes: &Arc<Nodes>, key: &Keys, spec: &LockSpec) -> Lookup {
-    lookup_within(nodes, key, spec, nodes.reply_timeout(spec)).await
-}
-
-async fn lookup_within(
-    nodes: &Arc<Nodes>,
-    key: &Keys,
-    spec: &LockSpec,
-    timeout: Duration,
-) -> Lookup {
-    let end = saturating_add(nodes.clock.now(), timeout);
+    let end = saturating_add(nodes.clock.now(), nodes.reply_timeout(spec));
     let mut ballot = Ballot::new(nodes);
     let mut copies = Vec::new();
     let mut with = NodeSet::EMPTY;
@@ -299,13 +291,25 @@ pub(crate) async fn write(
     on_pending(&failures);
     while nodes.clock.now() < last {
         nodes.clock.sleep_until(saturating_add(nodes.clock.now(), POLL_INTERVAL)).await;
-        // Replies that are prompt enough to keep the lock must be able to end this wait.
-        if lookup_within(nodes, key, spec, spec.validity.third()).await.with.len() >= nodes.quorum()
-        {
+        if is_on_quorum(nodes, key, spec).await {
             return Ok(());
         }
     }
     Err(failures)
+}
+
+/// Returns whether a quorum has the record at `key`. Replies count for as long as a renewal's do,
+/// so that a job that keeps its lock on a slow network can also finish.
+async fn is_on_quorum(nodes: &Arc<Nodes>, key: &Keys, spec: &LockSpec) -> bool {
+    let request = record_request(nodes, Verb::ReadRecord, key, None, spec.time_limit);
+    let end = saturating_add(request.asked, spec.validity.third().min(NO_QUORUM_LIMIT));
+    let mut ballot = Ballot::new(nodes);
+    let count = |index, reply| match reply {
+        Reply::Found(Some(_)) => ballot.record(index, None),
+        _ => ballot.record(index, Some(NodeErrorKind::KeyGone.into())),
+    };
+    nodes.ask(nodes.all(), request, WakePolicy::Each).until(end, count).await;
+    ballot.close() == Verdict::Won
 }
 
 /// Queues a record for every node. The future waits for a quorum until the [`Nodes::reply_timeout`].
@@ -358,7 +362,6 @@ fn record_request(
 mod tests {
     use std::sync::Mutex;
 
-    use crate::error::NodeErrorKind;
     use crate::lock::scripted::{Plan, Scripted, after, nodes, spec};
     use crate::runtime::lock;
 

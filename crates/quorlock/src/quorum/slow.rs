@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use crate::quorum::Nodes;
+use crate::quorum::settings::NO_QUORUM_LIMIT;
 use crate::quorum::spec::LockSpec;
 
 impl Nodes {
@@ -32,7 +33,8 @@ impl Nodes {
     /// Returns the timeout for a request about the lock `spec`.
     pub(crate) fn reply_timeout(&self, spec: &LockSpec) -> Duration {
         if self.is_any_slow(spec.time_limit) {
-            return self.timeout_when_slow(spec);
+            // The server may have stopped since, which a long TTL must not hide.
+            return self.timeout_when_slow(spec).min(NO_QUORUM_LIMIT).max(spec.time_limit);
         }
         spec.time_limit
     }

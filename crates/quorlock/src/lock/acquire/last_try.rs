@@ -1,7 +1,7 @@
 //! Finishes a waiting call that has no time for another regular attempt.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::future::join;
 
@@ -46,7 +46,8 @@ pub(super) async fn last_try_or_error(
     client.unless_closed(clock.sleep_until(end)).await?;
     if failure.is_denied() && params.locks().iter().any(|lock| !is_held(lock, &found)) {
         if let Err(failure) = probe_if_slow(client, params, params.spec.time_limit).await {
-            return Err(acquire_error(client, params, failure, Duration::ZERO));
+            let waited = clock.now().saturating_duration_since(started);
+            return Err(acquire_error(client, params, failure, waited));
         }
         if let Some(guard) = try_connected(client, params).await? {
             return Ok(guard);

@@ -43,7 +43,8 @@ pub(super) async fn probe_if_slow(
     Box::pin(probe(client, params, timeout)).await
 }
 
-/// Sends a probe, and fails if an attempt would have timed out.
+/// Sends a probe, and fails if an attempt would have timed out, or been denied while the nodes are
+/// still slow.
 ///
 /// If the nodes fail in another way, this succeeds, so that the attempt reports the exact reason.
 pub(super) async fn probe(
@@ -69,16 +70,27 @@ pub(super) async fn probe(
     let request = params.spec.request(Verb::Extend, &client.new_lock_value(), start);
     let request = NodeRequest { access: Access::Exclusive, ..request };
     let mut replies = nodes.ask(ballot.awaited, request, WakePolicy::Each);
+    // A reader may be able to join the holder, and `any_of` may find another lock free.
+    let needs_all_keys = params.spec.access == Access::Exclusive && params.choice.is_none();
+    let mut denied_by = None;
     let count = |index, reply| match reply {
         Reply::Failed(failure) if !failure.is_server_reply() => ballot.record(index, Some(failure)),
+        Reply::HeldByAnother if needs_all_keys => {
+            denied_by.get_or_insert(index);
+            ballot.record(index, Some(reply.into_failure()))
+        }
         _ => ballot.record(index, None),
     };
     replies.until(end, count).await;
-    if ballot.tally.verdict() != Verdict::Pending {
-        return Ok(());
-    }
-    ballot.close();
-    let failure = AcquireFailure::NoQuorum(ballot.errors(nodes, end));
+    let is_decided = ballot.tally.verdict() != Verdict::Pending;
+    let failure = match ballot.close() {
+        // An attempt would still occupy the slow nodes.
+        Verdict::Denied if nodes.are_slow(needed, timeout) => {
+            AcquireFailure::Denied { took: None, undo: None, by: denied_by }
+        }
+        Verdict::NoQuorum if !is_decided => AcquireFailure::NoQuorum(ballot.errors(nodes, end)),
+        _ => return Ok(()),
+    };
     on_failure(client, params, timeout, &failure);
     Err(failure)
 }

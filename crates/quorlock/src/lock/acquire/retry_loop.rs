@@ -238,7 +238,8 @@ impl<'a> Call<'a> {
             return Ok(None);
         }
         let start = self.now();
-        let timeout = self.next_timeout(start);
+        // A probe must not use up the time of the call's last attempt.
+        let timeout = self.next_timeout(start).max(timeout.min(params.spec.time_limit));
         // The nodes that reply last may be needed for a quorum, so never give up on them twice in a row.
         let may_hurry = self.failure.is_prompt_denial() && start < timing.latest;
         let attempt = pin!(attempt_again(client, params, free, may_hurry, timeout, start));

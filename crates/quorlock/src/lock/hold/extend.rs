@@ -460,8 +460,8 @@ pub(crate) struct Extended {
 ///
 /// A repair requires a renewal that a quorum has just granted, and never counts as a vote. It
 /// therefore cannot bring back a lock that has lost its majority (G6 in `docs/guarantees.md`). For
-/// the same reason, a node that replies late is left for the next renewal, because the majority may
-/// be gone by the time its reply arrives.
+/// the same reason, a gap that a late reply reveals is left for the next renewal, because the
+/// majority may be gone by the time that reply arrives.
 pub(crate) fn repair(
     nodes: &Arc<Nodes>,
     spec: &LockSpec,

@@ -99,7 +99,10 @@ impl<'a> Waiter<'a> {
                 Turn::AmongTheOldest => false,
             };
             if self.contender.is_none() && caller.nodes.are_too_slow_for(caller.spec) {
-                // Other clients would wait for a call that cannot use its turn.
+                // Other clients would wait for a call that cannot use its turn, so this one polls.
+                if denied_by.is_some() {
+                    caller.sleep_until(Some(caller.after(timing.refresh))).await;
+                }
                 return None;
             }
             let new = || Box::new(Contender::new(caller, local));
