@@ -23,8 +23,9 @@ use crate::runtime::Entropy;
 /// before the timeout expires, but at most a quarter of the timeout.
 ///
 /// With the default policy, a call that has polled for five seconds slows down to one cheap read every
-/// 250 ms, while the same writer keeps holding its only resource. Any other policy applies to the
-/// whole wait.
+/// 250 ms, while the same writer keeps holding its only resource. If the servers keep rejecting its
+/// attempts with errors, it slows down to one attempt a second. Any other policy applies to the whole
+/// wait.
 ///
 /// Set the policy with [`Builder::retry`](crate::Builder::retry).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -60,6 +60,13 @@ pub(crate) fn should_stop_retrying(
             .is_some_and(|left| !limit.outlasts(left, client.nodes.clock.now()))
 }
 
+/// Returns whether so many servers have replied with an error that the others cannot grant the lock.
+pub(crate) fn is_rejected(client: &Client, params: &LockParams, failure: &AcquireFailure) -> bool {
+    let AcquireFailure::NoQuorum(failures) = failure else { return false };
+    let rejections = failures.iter().filter(|it| it.failure().is_server_reply()).count();
+    rejections + params.needed(client) > client.nodes.len()
+}
+
 /// Returns the time until enough nodes can grant the lock, if quarantines are the only
 /// obstacle.
 fn time_in_quarantine(client: &Client, params: &LockParams) -> Option<Duration> {

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::error::Error;
-use crate::lock::acquire::failure::{acquire_error, check_foreign_key, should_stop_retrying};
+use crate::lock::acquire::failure::{
+    acquire_error, check_foreign_key, is_rejected, should_stop_retrying,
+};
 use crate::lock::acquire::last_try::last_try_or_error;
 use crate::lock::acquire::probe::{first_timeout, probe, probe_if_slow};
 use crate::lock::acquire::{LockParams, choose_slot, describe_call, finish_attempt, make_attempt};
@@ -214,6 +216,11 @@ impl<'a> Call<'a> {
         }
         // A call that is still queued would delay each call behind it in turn.
         if self.waiter.is_none() {
+            if is_rejected(self.client, self.params, &self.failure)
+                && let Some(end) = self.pacing.back_off_until(self.now())
+            {
+                self.client.unless_closed(self.client.nodes.clock.sleep_until(end)).await?;
+            }
             wait_for_nodes(self.client, self.params, &mut self.pacing.limit).await?;
         }
         Ok(())

@@ -276,6 +276,15 @@ impl Timing {
 }
 
 impl Pacing<'_> {
+    /// Returns until when a call pauses after the servers have rejected its attempt, if it has
+    /// missed a quorum for a long time. Such attempts would otherwise use up a metered plan.
+    pub(crate) fn back_off_until(&mut self, now: Instant) -> Option<Instant> {
+        let failing_for = now.saturating_duration_since(self.limit.failing_since?);
+        // Leave time for further attempts before the wait timeout.
+        let pause = REFRESH_INTERVAL[1].min(self.limit.left_without_quorum(now) / 2);
+        (self.has_default_retry && failing_for >= LONG_WAIT).then(|| saturating_add(now, pause))
+    }
+
     /// Plans the next pause. `is_denied` means that another client holds the lock or wants it.
     pub(crate) fn plan(&mut self, now: Instant, is_denied: bool) -> Timing {
         let backoff_unit = self.backoff_unit;
