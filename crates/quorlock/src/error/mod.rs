@@ -459,6 +459,8 @@ fn waiver_hint(failures: &[NodeError]) -> &'static str {
     } else if all_have(Cause::LocalQuarantineWithoutUrl) {
         ", or pass URLs with `?quarantine=off` to `Redlock::builder`, which lets a restart give a \
          lock to two clients. A redis-rs client discards that parameter"
+    } else if any_quarantined(failures) {
+        ". For development or CI, see \"Develop locally\" in docs/getting-started.md"
     } else {
         ""
     }
