@@ -228,6 +228,8 @@ async fn a_port_that_accepts_and_hangs_up_is_reported_as_a_server_that_may_be_do
     for scheme in ["redis", "rediss"] {
         let message = handshake_error(scheme, Action::HangUp(b"")).await;
         assert!(message.contains("the server may be down behind a proxy"), "{scheme}: {message}");
+        // A TLS port also hangs up if the server has too many clients.
+        assert_eq!(message.starts_with("the URL scheme"), scheme == "redis", "{message}");
     }
 }
 

@@ -1,6 +1,8 @@
 //! Tests for connecting to servers: addresses, authentication, TLS, permissions and reconnects.
 
 mod addresses;
+mod cluster_endpoints;
+mod endpoint_failovers;
 mod first_requests;
 mod handshake;
 mod managed_services;

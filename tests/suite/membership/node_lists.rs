@@ -203,7 +203,7 @@ async fn g1_a_server_without_an_id_or_a_role_is_accepted_only_alone_and_with_a_w
 }
 
 #[tokio::test]
-async fn g1_a_cluster_member_is_accepted_only_in_a_small_cluster_and_with_a_waiver() {
+async fn g1_a_cluster_member_is_accepted_only_in_a_small_cluster() {
     for (replicas, is_small) in [(1, true), (2, false)] {
         let cluster = Group::cluster().shards(1).replicas(replicas);
         let Some(cluster) = cluster.start_or_skip().await.unwrap() else { return };
@@ -211,7 +211,7 @@ async fn g1_a_cluster_member_is_accepted_only_in_a_small_cluster_and_with_a_waiv
         let client = |option: &str| Redlock::builder([url.clone() + option]).prefix(PREFIX);
         let error = try_lock(client("")).await.unwrap_err().to_string();
         assert!(
-            error.contains(if is_small { "quarantine=off" } else { "redis+cluster" }),
+            error.contains(if is_small { "in quarantine" } else { "redis+cluster" }),
             "{error}"
         );
         assert_eq!(try_lock(client("?quarantine=off")).await.is_ok(), is_small);

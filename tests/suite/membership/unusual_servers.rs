@@ -116,27 +116,6 @@ async fn bootstrap_refuses_a_server_that_hides_its_clients_or_its_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g1_only_a_waiving_client_of_one_server_may_use_a_cluster_with_one_small_shard() {
-    let primary = "id host:1@2 master - 0 0 1 connected 0-100\n";
-    let replica = "id host:1@2 slave id 0 0 1 connected\n";
-    for (members, option, is_accepted) in [
-        (&[primary, replica][..], "?quarantine=off", true),
-        (&[primary, replica], "", false),
-        (&[primary, primary], "?quarantine=off", false),
-        (&[primary, replica, replica], "?quarantine=off", false),
-    ] {
-        let (nodes, net, _) = pipes(1);
-        nodes[0].set_mode(Mode::Cluster);
-        let members = members.concat();
-        let reply = Action::Reply(format!("${}\r\n{members}\r\n", members.len()).into_bytes());
-        let builder = Redlock::builder([nodes[0].url() + option]).max_ttl(MAX_TTL);
-        let redlock =
-            builder.connector(intercept(&net, reply.on("CLUSTER NODES"))).build().unwrap();
-        assert_eq!(redlock.try_lock("a").await.is_ok(), is_accepted, "{members}{option}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_proxy_that_hangs_up_on_client_commands_is_not_asked_for_its_clients() {
     let (nodes, net, builder) = pipes(1);
     let hang_up = Action::Abort.when(|words| ["HELLO", "CLIENT"].contains(&&*words[0]));
@@ -162,26 +141,20 @@ async fn an_eviction_policy_that_is_not_reported_is_named_as_such() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_small_cluster_is_refused_with_advice_that_fits_the_client() {
-    let moved = Action::reject("MOVED 1 other:6379");
-    for (count, command, action, advice) in [
-        (3, "HELLO", Action::Forward, "use the URL"),
-        (1, "HELLO", Action::Abort, "use the URL"),
-        (1, "EVALSHA", moved, "use the primary's address"),
-    ] {
+async fn a_small_cluster_is_refused_among_several_nodes_or_with_the_minimal_handshake() {
+    for (count, action) in [(3, Action::Forward), (1, Action::Abort)] {
         let (nodes, net, _) = pipes(count);
         nodes.iter().for_each(|node| node.set_mode(Mode::Cluster));
         let member = "id host:1@2 master - 0 0 1 connected 0-100";
         let rule = move |words: &[String]| match &*words[0] {
             "CLUSTER" => Action::Reply(format!("${}\r\n{member}\r\n", member.len()).into_bytes()),
-            "CLIENT" if command == "HELLO" => action.clone(),
-            name if name == command => action.clone(),
+            "CLIENT" | "HELLO" => action.clone(),
             _ => Action::Forward,
         };
         let builder = Redlock::builder(nodes.iter().map(|node| node.url() + "?quarantine=off"));
         let redlock = builder.max_ttl(MAX_TTL).connector(intercept(&net, rule)).build().unwrap();
         let error = redlock.lock("a").await.unwrap_err();
-        assert!(error.to_string().contains(advice), "{count}, {command}: {error}");
+        assert!(error.to_string().contains("use the URL"), "{count}: {error}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::{join_all, join3, try_join};
 use quorlock::seam::cli::history::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
-use quorlock::seam::cli::{Cause, GroupSurvey, failure_of};
+use quorlock::seam::cli::{Cause, GroupSurvey, MIN_WITNESSES, failure_of};
 use quorlock::tools::{MEMBERSHIP_KEY_PREFIX, key_patterns};
 use quorlock::{NodeError, NodeErrorKind, NodeStatus, Redlock};
 use tokio::time::timeout;
@@ -178,6 +178,8 @@ pub(crate) struct Server {
     pub(crate) denies_test_key: bool,
     /// Whether quorlock's keys are in several slots, which one request cannot combine.
     pub(crate) rejects_several_slots: bool,
+    /// Whether the server is in a cluster for which a `redis+cluster://` URL would work.
+    pub(crate) can_be_group: bool,
     /// Whether the server has the command options of Redis 6.2, if that is known.
     pub(crate) has_recent_options: Option<bool>,
     /// Whether the connection is subscribed to a channel. It is checked only if `timeout` is set.
@@ -465,6 +467,11 @@ async fn probe_without_keys(probe: Probe<'_>, user: &str, server: &mut Server) {
     }
     if server.clock.is_none() {
         server.measure(async || probe.keyless(&["TIME"], &mut unavailable).await).await;
+    }
+    if server.is_cluster_member() {
+        let members = probe.send(&["CLUSTER", "NODES"]).await.unwrap_or_default().concat();
+        server.can_be_group = members.lines().count() >= MIN_WITNESSES
+            && probe.send(&["CLUSTER", "MYID"]).await.is_ok();
     }
     // `SUBSCRIBE` cannot be tried without disturbing the connection, but it is granted together with
     // `PUBLISH`. Nobody subscribes to this channel.

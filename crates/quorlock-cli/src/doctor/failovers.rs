@@ -1,4 +1,4 @@
-//! Defines the rules that predict whether locks will last through a group's next failover.
+//! Defines the rules that predict whether locks will last through a node's next failover.
 
 use std::time::Duration;
 
@@ -65,6 +65,21 @@ fn raise_ttl(ttl: Duration, facts: &Facts) -> String {
         "set `ttl` and `max_ttl` to {ttl:?}, which lengthens the quarantine\n\
          (\"Change only `max_ttl`\" in docs/maintenance.md)"
     )
+}
+
+/// Reports a plain URL that works only because its membership record predates the cluster's growth.
+pub(crate) fn outgrown_url(node: &Node, _: &Facts) -> Option<Problem> {
+    let address = &node.access.address;
+    let server = node.server.as_ref().filter(|_| !node.is_unusable() && !address.is_group())?;
+    let what = "is part of a cluster that has outgrown its plain URL";
+    let why = "If the membership record is lost, all clients with this URL are refused. The \
+               cluster's URL also keeps locks exclusive during a network partition.";
+    let fix = format!(
+        "unless the new members are temporary, use the URL\n`{}`\n\
+         (\"Switch to a group's URL\" in docs/sentinel-and-cluster.md)",
+        address.group_url("cluster")
+    );
+    server.can_be_group.then(|| Problem::new("cluster", Severity::Warning, what, why, fix))
 }
 
 pub(crate) fn unreachable_replicas(node: &Node, _: &Facts) -> Option<Problem> {

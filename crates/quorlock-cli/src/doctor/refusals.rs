@@ -8,7 +8,9 @@ use quorlock::tools::key_patterns;
 use crate::doctor::facts::{Facts, Fault, Node, Server, Status};
 use crate::doctor::findings::{Problem, Severity, wrap_fix};
 use crate::doctor::groups::unconfirmed;
+use crate::doctor::test_locks::hash_tag_fix;
 use crate::doctor::usage::{MOVE_LOCKS, Usage};
+use crate::nodes::WAIVER_ADVICE;
 
 /// Reports why a node cannot grant locks. Every such node gets exactly one finding from this rule,
 /// unless only the test locks have failed on it.
@@ -30,14 +32,14 @@ pub(crate) fn cannot_grant_locks(node: &Node, facts: &Facts) -> Option<Problem> 
 /// Identifies the problem of a node that the library does not use.
 fn unusable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
     if fault.details.contains("quarantine=off") {
-        return needs_waiver(fault, node);
+        return needs_waiver(fault);
     }
     let has_no_primary = node.survey.as_ref().is_some_and(|survey| survey.primary.is_none());
     if has_no_primary || fault.kind == NodeErrorKind::Unconfirmed {
         let mut problem = unconfirmed(&fault.message);
         if node.access.address.is_cluster() && fault.cause == Some(Cause::TooFewWitnesses) {
-            let fix = "add members, or, if there is one shard and a lock may have two holders\n\
-                       after a failover, use the primary's own URL with `?quarantine=off`";
+            let fix = "add members, or use a plain `redis://` or `rediss://` URL\n\
+                       (\"One managed Redis\" in docs/deployment.md)";
             problem.fix = fix.into();
         }
         return problem;
@@ -45,13 +47,11 @@ fn unusable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
     if fault.kind == NodeErrorKind::ConfigMismatch {
         return from_cause(fault, node, facts);
     }
-    // A cluster member may also be refused as a replica, or redirect the node check to another
-    // member. Report it as a cluster member in either case.
     let is_cluster_member = node.server.as_ref().is_some_and(Server::is_cluster_member);
-    if is_cluster_member && !node.access.address.is_group() {
-        return cluster(node);
-    }
     match fault.kind {
+        NodeErrorKind::Cluster if fault.cause == Some(Cause::CrossSlot) => several_shards(),
+        // Replacing the URL with the primary's would not help, unless it is the only node.
+        NodeErrorKind::Replica if is_cluster_member && facts.nodes.len() > 1 => cluster(node),
         NodeErrorKind::Replica => replica(node),
         NodeErrorKind::Cluster => cluster(node),
         NodeErrorKind::SameServer => same_server(node, facts),
@@ -80,6 +80,11 @@ fn quarantined(facts: &Facts) -> Problem {
         }
         _ => "wait for the quarantine to end",
     };
+    let mut fix = fix.to_owned();
+    // The parameter does not help a client that has it already.
+    if !facts.has_quorum() && !facts.nodes.iter().all(|it| it.access.address.waives_quarantine()) {
+        fix += &format!("\n{}", wrap_fix(WAIVER_ADVICE));
+    }
     let what = "is in quarantine";
     let why = "The node does not grant new locks yet, because it may have forgotten locks that are \
                still held. This happens if the server is new, has restarted, has lost its data or \
@@ -99,12 +104,12 @@ fn replica(node: &Node) -> Problem {
     problem("replica", "is a replica", why, REPLACE_NODE).with_detail(detail)
 }
 
-const REPLACE_NODE: &str = "use an independent server, or the URL of the Sentinel group\n\
+const REPLACE_NODE: &str = "use the primary endpoint, an independent server, or a Sentinel URL\n\
                             (\"Replicas and failover\" in docs/deployment.md)";
 
 fn cluster(node: &Node) -> Problem {
-    let why = "A `redis://` URL would not notice a failover. Do not reconfigure this server, \
-               because the cluster depends on it.";
+    let why = "Only the cluster's URL keeps locks exclusive during a network partition. Do not \
+               reconfigure this server, because the cluster depends on it.";
     let fix = format!(
         "use the URL `{}`\nand a `prefix` with a hash tag, such as `{EXAMPLE_PREFIX}`",
         node.access.address.group_url("cluster")
@@ -112,20 +117,21 @@ fn cluster(node: &Node) -> Problem {
     Problem::new("cluster", Severity::Error, "is part of a cluster", why, fix)
 }
 
+fn several_shards() -> Problem {
+    let what = "is part of a cluster with several shards";
+    let why = "All of quorlock's keys must be on one shard.";
+    Problem::new("hash-tag", Severity::Error, what, why, hash_tag_fix())
+}
+
 /// Returns the problem of a server that the library accepts only with `quarantine=off`.
-fn needs_waiver(fault: &Fault, node: &Node) -> Problem {
+fn needs_waiver(fault: &Fault) -> Problem {
     let why = "quorlock cannot detect this server's restarts or failovers. With `quarantine=off`, \
                they can give a lock to two clients, as with a plain Redis lock.";
-    let mut fix =
-        "if that is acceptable, use it as the only node, with `?quarantine=off`".to_owned();
-    let mut rule = "refused";
-    if fault.kind == NodeErrorKind::Cluster || node.access.address.is_cluster() {
-        rule = "cluster";
-        fix += "\nafter the primary's own `redis://` or `rediss://` URL,";
-        fix += &format!("\nand a `prefix` with a hash tag, such as `{EXAMPLE_PREFIX}`");
-    }
-    fix += &format!("\notherwise, {MOVE_LOCKS}");
-    Problem::new(rule, Severity::Error, "cannot keep locks exclusive", why, fix)
+    let fix = format!(
+        "if that is acceptable, use it as the only node, with `?quarantine=off`\n\
+         otherwise, {MOVE_LOCKS}"
+    );
+    Problem::new("refused", Severity::Error, "cannot keep locks exclusive", why, fix)
         .with_detail(fault.details.clone())
 }
 
@@ -216,6 +222,13 @@ fn from_cause(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
             "The server has just restarted, and cannot grant locks while it is loading.",
             "wait for the server to finish loading",
         ),
+        Some(Cause::SlotMoved | Cause::SlotUnavailable) => problem(
+            "refused",
+            "does not serve the locks' slot",
+            "This is normal for a moment while a cluster fails over or migrates the slot.",
+            "wait, and run CLUSTER INFO and CLUSTER NODES if it persists",
+        )
+        .with_detail(fault.details.clone()),
         Some(Cause::Busy) => problem(
             "busy",
             "is blocked by a long-running script",
@@ -288,6 +301,10 @@ fn unreachable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
             "if the server is running, use `rediss://` for a TLS port,\n\
              and `redis://` for any other"
         }
+        Some(Cause::TlsHangUp) => {
+            "check that the server is running and has not reached `maxclients`,\n\
+             and that this is its TLS port"
+        }
         Some(Cause::TlsFile) => {
             "fix the file that `tls_roots`, `tls_certificate` or `tls_key` points to"
         }
@@ -296,7 +313,7 @@ fn unreachable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
             "set `tls_certificate` and `tls_key` to a certificate the server accepts"
         }
         Some(Cause::NoTrustedRoots) => "set `tls_roots`, or install the system's root certificates",
-        _ if node.access.address.is_cluster() => {
+        _ if node.access.address.is_cluster() || fault.details.starts_with("redirected to") => {
             "start the primary, or make it announce an address that clients can reach\n\
              (`cluster-announce-ip` and `cluster-announce-port`)"
         }

@@ -12,7 +12,7 @@ use crate::doctor::{failovers, groups, test_locks, usage};
 type Rule = fn(&Node, &Facts) -> Option<Problem>;
 
 /// All rules. Findings of equal severity are printed in this order.
-const RULES: [Rule; 42] = [
+const RULES: [Rule; 43] = [
     refusals::cannot_grant_locks,
     test_locks::failed,
     refusals::missing_permissions,
@@ -34,6 +34,7 @@ const RULES: [Rule; 42] = [
     failovers::unreachable_replicas,
     failovers::restarted_replicas,
     failovers::depends_on_other_shards,
+    failovers::outgrown_url,
     waives_quarantine,
     forgets_jobs,
     evicts,
@@ -153,10 +154,8 @@ fn evicts(node: &Node, _: &Facts) -> Option<Problem> {
 fn waives_quarantine(node: &Node, _: &Facts) -> Option<Problem> {
     let why = "After a restart, a flush or a failover, this client can acquire a lock that any \
                other client still holds. Fencing tokens then depend on the clients' clocks.";
-    let needs_waiver = |server: &Server| {
-        let is_anonymous = server.text("run_id").is_empty() || server.text("role").is_empty();
-        is_anonymous || server.is_cluster_member() && !node.access.address.is_group()
-    };
+    let needs_waiver =
+        |server: &Server| server.text("run_id").is_empty() || server.text("role").is_empty();
     let fix = if node.server.as_ref().is_some_and(needs_waiver) {
         "if a second holder would do harm, move the locks to servers that work\n\
          without this parameter (\"Stop all clients\" in docs/maintenance.md)"
@@ -346,13 +345,13 @@ fn is_garnet(node: &Node, _: &Facts) -> Option<Problem> {
 fn has_replicas(node: &Node, _: &Facts) -> Option<Problem> {
     let server =
         node.server.as_ref().filter(|_| !node.is_unusable() && !node.access.address.is_group())?;
-    let why = "If the node's address follows a failover, the old and the new primary can grant the \
-               same lock. Sentinel and many managed services do not stop the old primary.";
-    let fix = "keep the replicas, and use an address that always points to this server,\n\
-               or use a `redis+sentinel://` URL\n\
+    let why = "If the node's address follows a failover, locks stay exclusive as long as two servers \
+               never accept writes at once. A network partition or Sentinel can leave two primaries.";
+    let fix = "keep the replicas; on a managed service, set `ttl` to outlast a failover\n\
+               (\"One managed Redis\" in docs/deployment.md)\n\
+               with Sentinel, use a `redis+sentinel://` URL\n\
                (\"Switch to a group's URL\" in docs/sentinel-and-cluster.md)";
-    // A cluster member is accepted only with `quarantine=off`, whose note covers failovers.
-    (server.number("connected_slaves") > 0 && !server.is_cluster_member())
+    (server.number("connected_slaves") > 0)
         .then(|| Problem::new("replicas", Severity::Note, "has replicas", why, fix))
 }
 

@@ -92,7 +92,7 @@ fn rejects_several_slots(node: &Node) -> bool {
     node.server.as_ref().is_some_and(|server| server.rejects_several_slots)
 }
 
-fn hash_tag_fix() -> String {
+pub(super) fn hash_tag_fix() -> String {
     format!("stop all clients, and set a `prefix` with a hash tag, such as `{EXAMPLE_PREFIX}`")
 }
 

@@ -121,6 +121,14 @@ impl EmbeddedNode {
         self.set_role(Role::Master);
     }
 
+    /// Makes `successor` a master with a copy of this node's data, as in a planned failover.
+    ///
+    /// This node becomes a replica that keeps its connections, but receives no further data.
+    pub fn fail_over_to(&self, successor: &Self) {
+        self.set_role(Role::Replica);
+        successor.promote(self.replicate());
+    }
+
     /// Restarts a crashed node on the same port. Does nothing if the node is up.
     ///
     /// The node gets a new `run_id` and an empty script cache, and its client IDs start again from

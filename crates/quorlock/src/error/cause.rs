@@ -43,6 +43,8 @@ pub enum Cause {
     },
     /// The server appears to require TLS although the URL does not use it, or the reverse.
     WrongScheme,
+    /// The server has closed the connection during the TLS handshake, without giving a reason.
+    TlsHangUp,
     /// The DNS lookup of the host name is taking too long.
     SlowLookup,
     /// The `credentials` callback is taking too long.
@@ -241,8 +243,7 @@ impl Cause {
         matches!(self, Self::KeyDenied | Self::CommandDenied(_) | Self::Denied)
     }
 
-    /// Returns whether a cluster member has refused to run a command for its slot. The client never
-    /// follows such a redirection, because only the witnesses decide where requests go.
+    /// Returns whether a cluster member has refused to run a command for its slot.
     pub(crate) fn is_redirection(&self) -> bool {
         matches!(self, Self::SlotMoved | Self::SlotUnavailable)
     }

@@ -185,8 +185,8 @@ pub enum NodeErrorKind {
     /// The node rejected the command, and will keep doing so until its configuration or this
     /// client's changes.
     ///
-    /// Examples are a wrong password, a missing ACL permission, a cluster redirect and an unknown
-    /// command. If a script fails partway through because of a missing permission, any keys that it
+    /// Examples are a wrong password, a missing ACL permission and an unknown command.
+    /// If a script fails partway through because of a missing permission, any keys that it
     /// has already set are released.
     Misconfigured,
     /// The node is in quarantine, so nothing was sent. It may have lost locks that clients still
@@ -200,10 +200,10 @@ pub enum NodeErrorKind {
     /// [`prefix`](crate::Builder::prefix) with a hash tag.
     Forgot,
     /// The node is a replica, which can lose keys when it synchronizes with its primary. Nothing
-    /// was sent.
+    /// was sent. The client keeps reconnecting, in case the node's address follows a failover.
     Replica,
-    /// The node is a member of a Redis Cluster, but its URL is not a `redis+cluster://` URL. Nothing
-    /// was sent.
+    /// The node is a member of a Redis Cluster, and needs a `redis+cluster://` URL or a
+    /// [`prefix`](crate::Builder::prefix) with a hash tag. Nothing was sent.
     Cluster,
     /// Another configured URL points to the same server, which would then be counted twice. Nothing
     /// was sent.
@@ -267,7 +267,7 @@ impl fmt::Display for NodeErrorKind {
             Self::Misconfigured => "misconfigured",
             Self::Quarantined => "in quarantine",
             Self::Forgot => "lost its data during the request",
-            Self::Replica => "a replica: each node must be an independent server",
+            Self::Replica => "a replica: the node's address must lead to a primary",
             Self::Cluster => "part of a cluster",
             Self::SameServer => {
                 "the same server as another node: each node must be an independent server"
@@ -367,6 +367,19 @@ impl Failure {
     pub(crate) fn is_redirection(&self) -> bool {
         self.kind == NodeErrorKind::Misconfigured
             && self.cause().is_some_and(|cause| cause.is_redirection())
+    }
+
+    /// Returns whether the server has replied as a former primary would.
+    ///
+    /// This is a reason to check the node, and not a proof. The server may merely be loading its
+    /// data after a restart, or migrating a slot.
+    pub(crate) fn suggests_failover(&self) -> bool {
+        use Cause::{Loading, PrimaryDown, ReadOnly, SlotMoved, SlotUnavailable};
+        self.kind == NodeErrorKind::Replica
+            || matches!(
+                self.cause(),
+                Some(ReadOnly | PrimaryDown | Loading | SlotMoved | SlotUnavailable)
+            )
     }
 
     /// Returns whether the connection is gone, although neither the server nor the network gave a reason.

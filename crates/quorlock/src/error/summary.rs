@@ -71,6 +71,8 @@ fn cause(error: &NodeError) -> Option<&'static str> {
         Some(Cause::WrongScheme) => "the URL scheme may not match the server's TLS setting",
         Some(Cause::RuntimeBlocked) => "the handle's runtime was blocked",
         Some(Cause::RuntimeEnded) => "the handle's runtime has shut down",
+        // This is normal for a moment during a failover.
+        _ if error.kind() == NodeErrorKind::Replica => "a node is not a primary",
         _ if error.kind().is_config_problem() => "a node is misconfigured",
         _ => return None,
     };

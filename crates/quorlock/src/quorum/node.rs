@@ -109,6 +109,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     }
 
     /// Returns whether a stale connection is being replaced, or was within [`CONNECT_TIMEOUT`].
+    /// A connection to a former primary counts as stale.
     fn had_stale_connection(&self) -> bool {
         false
     }

@@ -152,7 +152,7 @@ mod tests {
             "in quarantine for another 5.0s",
             "voting, but in quarantine for other clients for another 5.0s",
             "not connected",
-            "a replica: each node must be an independent server",
+            "a replica: the node's address must lead to a primary",
         ];
         assert_eq!(displayed, expected);
     }

@@ -2,14 +2,16 @@
 //!
 //! A gateway may drop an idle connection without telling either end. So if a request times out on a
 //! [stale](super::node::STALE_AFTER) connection, the call waits for a working one and repeats the
-//! request once. Every call that acquires, extends or resumes a lock, or that queries or deletes
-//! records, does this through [`StaleRetry`].
+//! request once. The same goes for a connection that turns out to lead to a former primary. Every
+//! call that acquires, extends or resumes a lock, or that queries or deletes records, does this
+//! through [`StaleRetry`].
 //!
 //! # When a request is repeated
 //!
 //! | Request | Reason | Limit | Code |
 //! |---|---|---|---|
 //! | Those named above | The connection was stale. | Once | This file |
+//! | A read or write of a job's history | A former primary rejected it. | Once | `redis_node/inquiry/mod.rs` |
 //! | Any | The server lacks the script or command. | Once per form | `redis_node/core/exchange.rs` |
 //! | A release or a completion record | The node has not confirmed it. | Until it does | `redis_node/core/exchange.rs` |
 //! | An acquire | A connection closed, a membership record changed or a quarantine was shortened. | The request timeout | `lock/acquire/attempt.rs` |
@@ -89,7 +91,14 @@ impl<'a> StaleRetry<'a> {
             Some(closing) => closing.unless(replace).await.unwrap_or(false),
             None => replace.await,
         };
-        if is_replaced { request().await } else { Err(error) }
+        if !is_replaced {
+            return Err(error);
+        }
+        match request().await {
+            // The address has not moved yet, and only the first error has the server's own reply.
+            Err(again) if suggests_failover(&error) && suggests_failover(&again) => Err(error),
+            outcome => outcome,
+        }
     }
 
     /// Replaces the stale connections among `failures`. Returns `true` if there were any, and enough
@@ -113,4 +122,8 @@ impl<'a> StaleRetry<'a> {
         let end = saturating_add(self.nodes.clock.now(), self.timeout);
         has_stale && self.nodes.connected(usable, self.needed, end).await
     }
+}
+
+fn suggests_failover(error: &impl MissedQuorum) -> bool {
+    error.node_failures().iter().any(|it| it.failure().suggests_failover())
 }

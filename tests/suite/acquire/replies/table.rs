@@ -45,10 +45,10 @@ impl Row {
 
     /// Returns whether the client must keep using the connection after this reply.
     ///
-    /// `READONLY` is an exception. The node's host name may point to another server by then, so the
-    /// client resolves the name again a second later.
+    /// The replies of a former primary are an exception. The node's host name may point to another
+    /// server by then, so the client resolves the name again a second later.
     pub(crate) fn keeps_connection(&self) -> bool {
-        self.name != "readonly"
+        !["readonly", "loading", "masterdown", "moved", "ask", "clusterdown"].contains(&self.name)
             && !matches!(self.class, Unknown([NoAnswer | Disconnected] | [_, _, ..]))
     }
 }

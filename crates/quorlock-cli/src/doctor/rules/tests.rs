@@ -215,7 +215,7 @@ const DIFFERENCE: &str = "`max_ttl` is 30s here and 60s in its membership record
 const NODE_ERRORS: [(NodeErrorKind, &str, &str, &str); 17] = [
     (
         Replica,
-        "a replica: each node must be an independent server",
+        "a replica: the node's address must lead to a primary",
         "replica",
         "an independent server",
     ),
@@ -320,6 +320,7 @@ fn the_fix_for_a_tls_error_names_the_relevant_setting() {
         (Some(Cause::TlsAlert), "`tls_certificate` and `tls_key`"),
         (Some(Cause::TlsFile), file),
         (Some(Cause::WrongScheme), "`rediss://`"),
+        (Some(Cause::TlsHangUp), "`maxclients`"),
         (None, "start the server"),
     ] {
         let message = format!("not connected (cannot load TLS file expired/ca.crt: {cause:?})");
@@ -344,6 +345,7 @@ fn the_fix_for_a_quarantine_is_to_wait_or_to_bootstrap_new_servers() {
         facts.can_bootstrap = index == 2;
         let findings = evaluate(&facts);
         assert_eq!(summarize(&findings), [(severity, "quarantine")]);
+        assert_eq!(findings[0].problem.fix.contains("?quarantine=off"), severity == Error);
         assert!(findings[0].problem.fix.contains(fix), "{}", findings[0].problem.fix);
     }
 }
@@ -471,17 +473,27 @@ fn a_new_memory_limit_exceeds_the_current_usage_and_fits_the_machine() {
 }
 
 #[test]
-fn a_cluster_member_is_reported_as_one_whatever_it_replies() {
-    for (kind, message) in [
-        (Replica, "a replica: each node must be an independent server"),
-        (Misconfigured, "misconfigured (MOVED 7 a:1)"),
+fn the_fix_for_a_cluster_member_depends_on_why_it_is_refused() {
+    for (kind, cause, fix) in [
+        (Replica, None, "rediss+cluster://"),
+        (Cluster, None, "rediss+cluster://"),
+        (Cluster, Some(Cause::CrossSlot), "set a `prefix` with a hash tag"),
+        (Refused, Some(Cause::SlotMoved), "wait"),
     ] {
         let findings = findings_after(|node| {
-            unusable(kind, message)(node);
+            node.status = Status::Unusable(Fault { cause, ..fault(kind, "") });
             node.server = Some(dedicated(&[("cluster_enabled", "1"), ("connected_slaves", "1")]));
         });
-        assert_eq!(summarize(&findings), [(Warning, "cluster")], "{message}");
+        assert_eq!(findings.len(), 1, "{kind:?}");
+        assert!(findings[0].problem.fix.contains(fix), "{kind:?}: {}", findings[0].problem.fix);
     }
+}
+
+#[test]
+fn a_plain_url_of_a_cluster_that_has_grown_is_a_warning() {
+    let server = Server { can_be_group: true, ..dedicated(&[("cluster_enabled", "1")]) };
+    let findings = findings_after(|node| node.server = Some(server));
+    assert_eq!(summarize(&findings), [(Warning, "cluster")]);
 }
 
 #[test]

@@ -34,6 +34,8 @@ impl Progress {
 
     pub(super) fn note_route(&self, route: &Arc<Route>) {
         *lock(&self.route) = Some(Arc::clone(route));
+        // Earlier replies may have come from another server.
+        *lock(&self.replied_at) = None;
     }
 
     pub(super) fn note_open(&self, now: Instant) {

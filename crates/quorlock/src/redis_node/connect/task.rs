@@ -167,7 +167,8 @@ async fn serve<'a>(dialer: &'a Dialer, dialed: Dialed, unwanted: &mut Unwanted<'
     drop(driver);
     // A server that has restarted or that closes idle connections will accept a new connection
     // immediately.
-    mark_down(dialer, &failure(&connection, why), is_useful);
+    let why = node.reason_to_leave().unwrap_or_else(|| failure(&connection, why));
+    mark_down(dialer, &why, is_useful);
     match replacement {
         Some(dialing) => Ended::Silent(dialing),
         None if is_useful => Ended::Useful,

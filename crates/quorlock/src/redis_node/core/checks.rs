@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::error::NodeError;
+use crate::error::{Failure, NodeError};
 use crate::observe::Event;
 use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::eligibility::{Eligibility, NodeCheck, Step};
@@ -20,6 +20,8 @@ pub(crate) struct LatestCheck {
     pub(crate) may_evict: bool,
     /// Whether it may also evict the membership record, which has no expiry.
     pub(crate) may_evict_record: bool,
+    /// Whether the server may be a former primary, whose address will lead to another server.
+    pub(crate) may_have_successor: bool,
     /// When a group's pause should be over, if the connection is waiting for that.
     pub(crate) pause_end: Option<Instant>,
 }
@@ -37,6 +39,7 @@ impl NodeCore {
                 .eviction_policy
                 .as_ref()
                 .is_some_and(|it| it.starts_with("allkeys")),
+            may_have_successor: session.may_have_successor(),
             pause_end: if session.is_paused { session.check.pause.end() } else { None },
         })
     }
@@ -64,6 +67,7 @@ impl NodeCore {
         let old_eligibility = session.check.eligibility.clone();
         let old_policy = session.check.eviction_policy.clone();
         let was_paused = session.is_paused;
+        let was_leaving = session.is_leaving;
         if matches!(check.eligibility, Eligibility::Refused(_)) && check.eviction_policy.is_none() {
             // A failed check does not report the eviction policy, so keep the previous value.
             check.eviction_policy = old_policy.clone();
@@ -72,14 +76,41 @@ impl NodeCore {
         let should_renew = (has_forgotten || was_paused) && !session.is_paused;
         let new_eligibility = session.check.eligibility.clone();
         let new_policy = session.check.eviction_policy.clone();
+        if session.is_leaving && !old_eligibility.suggests_failover() {
+            state.stale_at = Some(self.clock.now());
+        }
         drop(state);
 
+        if was_leaving {
+            // Calls may be waiting for a new connection that this check has made unnecessary.
+            self.link_changed.notify_waiters();
+        }
         if should_renew {
             self.renew_held_locks();
         }
         self.report_eligibility(Some(&old_eligibility), &new_eligibility);
         self.report_eviction(old_policy.as_deref(), new_policy.as_deref());
         is_eligible
+    }
+
+    /// Applies [`NodeState::note_failure`] to an inquiry that has failed on `connection`.
+    pub(crate) fn note_failed_inquiry(&self, connection: &Connection, failure: Failure) -> Failure {
+        let mut failure = connection.reinterpret(failure);
+        let mut state = lock(&self.state);
+        if state.session().is_some_and(|session| session.connection.is_same(connection)) {
+            state.note_failure(&mut failure, self.clock.now());
+        }
+        failure
+    }
+
+    /// Returns why the current connection has to be replaced, if a check has decided that.
+    pub(crate) fn reason_to_leave(&self) -> Option<Failure> {
+        let state = lock(&self.state);
+        let session = state.session()?;
+        match &session.check.eligibility {
+            Eligibility::Refused(why) if session.is_leaving => Some(why.clone()),
+            _ => None,
+        }
     }
 
     /// Returns the server that the last successful check found, on any connection.
@@ -129,8 +160,8 @@ impl NodeCore {
         let event = match (before, after) {
             (Some(Eligible), Eligible) | (Some(Quarantined { .. }), Quarantined { .. }) => return,
             (Some(Refused(old)), Refused(new)) if old.is_same_problem(new) => return,
-            // The wording differs while the connection to a replica is being replaced.
-            (Some(old), new) if old.is_replica() && new.is_replica() => return,
+            // The wording differs while the connection to a former primary is being replaced.
+            (Some(old), new) if old.suggests_failover() && new.suggests_failover() => return,
             (_, Eligible) => Event::NodeVotes { node: name() },
             (_, Quarantined { until, .. }) => {
                 let ends_in = until.saturating_duration_since(self.clock.now());

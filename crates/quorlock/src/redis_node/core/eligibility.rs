@@ -32,6 +32,15 @@ pub(crate) struct NodeCheck {
 }
 
 impl NodeCheck {
+    /// Takes over what an `earlier` check has found, whose connection was never used. Only the check
+    /// that writes a record sees what it replaces.
+    pub(crate) fn inherit(&mut self, earlier: &Self) {
+        self.has_forgotten |= earlier.has_forgotten;
+        if let (Some(server), Some(before)) = (&self.server, &earlier.server) {
+            self.wrote_record |= earlier.wrote_record && server.record == before.record;
+        }
+    }
+
     /// Returns the result of a check that failed when `changes` record changes had been reported.
     pub(crate) fn failed(failure: Failure, changes: u64) -> Self {
         let view = RecordView { changes, ..RecordView::default() };
@@ -116,8 +125,9 @@ impl Eligibility {
         matches!(self, Self::Quarantined { .. })
     }
 
-    pub(crate) fn is_replica(&self) -> bool {
-        matches!(self, Self::Refused(failure) if failure.kind() == NodeErrorKind::Replica)
+    /// Returns whether the check has found what may be a former primary.
+    pub(crate) fn suggests_failover(&self) -> bool {
+        matches!(self, Self::Refused(failure) if failure.suggests_failover())
     }
 }
 

@@ -226,6 +226,11 @@ impl NodeCore {
             }
         }
         for (sent, outcome) in &mut *arrived {
+            if let Outcome::Reply(Reply::Failed(failure)) = outcome
+                && state.link.session(origin).is_some()
+            {
+                state.note_failure(failure, self.clock.now());
+            }
             match (outcome, sent.release) {
                 (Outcome::Reply(reply), None) => state.note_reply(origin, sent, reply),
                 (Outcome::Reply(reply), Some(number)) => {

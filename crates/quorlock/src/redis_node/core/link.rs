@@ -38,7 +38,7 @@ impl NodeCore {
     /// other request (invariant 3).
     pub(crate) fn mark_up(&self, mut opened: Opened) -> Origin {
         let mut state = lock(&self.state);
-        let before = state.replaced_replica();
+        let before = state.former_primary();
         let has_forgotten = state.note_check(&mut opened.check);
         let overlaps = opened.overlaps;
         let eligibility = opened.check.eligibility.clone();
@@ -74,7 +74,7 @@ impl NodeCore {
         if (has_forgotten || is_urgent) && !is_paused {
             self.renew_held_locks();
         }
-        if before.is_none() || !eligibility.is_replica() {
+        if before.is_none() || !eligibility.suggests_failover() {
             self.events.emit(|| Event::NodeConnected { node: Arc::clone(&self.name), owed });
         }
         self.report_eligibility(before.as_ref(), &eligibility);
@@ -213,7 +213,11 @@ impl NodeCore {
         let state = lock(&self.state);
         match &state.link {
             Link::Idle | Link::Connecting => NodeStatus::Connecting,
-            Link::Down(failure) if state.replaced_replica().is_some() => {
+            Link::Down(failure) if state.former_primary().is_some() => {
+                NodeStatus::Refused(error(failure))
+            }
+            // A replica that serves no stale data rejects the handshake itself.
+            Link::Down(failure) if failure.kind() == NodeErrorKind::Replica => {
                 NodeStatus::Refused(error(failure))
             }
             Link::Down(failure) => NodeStatus::Down(error(failure)),
@@ -239,7 +243,9 @@ impl NodeCore {
             tokio::select! {
                 biased;
                 () = changed => {}
-                () = checked => return true,
+                () = checked => if self.reason_to_leave().is_none() {
+                    return true;
+                },
             }
         }
     }
@@ -250,6 +256,7 @@ impl NodeCore {
         let state = lock(&self.state);
         match &state.link {
             _ if state.is_reported_down() => Some(false),
+            Link::Up(session) if session.is_leaving => None,
             Link::Up(session) if session.doubt.is_none() && session.silence.is_none() => Some(true),
             Link::Up(_) | Link::Connecting | Link::Down(_) => None,
             Link::Idle => Some(false),
@@ -339,11 +346,11 @@ impl NodeState {
         std::mem::replace(&mut self.link, link)
     }
 
-    /// Returns the node's previous eligibility while a connection to a replica is being replaced.
-    /// The node keeps that status until the reconnect finishes.
-    fn replaced_replica(&self) -> Option<Eligibility> {
+    /// Returns the node's previous eligibility while a connection to a former primary is being
+    /// replaced. The node keeps that status until the reconnect finishes.
+    fn former_primary(&self) -> Option<Eligibility> {
         match &self.link {
-            Link::Down(failure) if self.reconnects && failure.kind() == NodeErrorKind::Replica => {
+            Link::Down(failure) if self.reconnects && failure.suggests_failover() => {
                 Some(Eligibility::Refused(failure.clone()))
             }
             _ => None,

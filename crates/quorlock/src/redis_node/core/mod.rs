@@ -14,6 +14,7 @@ pub(crate) mod checks;
 pub(crate) mod connection;
 pub(crate) mod eligibility;
 pub(crate) mod exchange;
+mod failover;
 mod health;
 pub(crate) mod last_server;
 mod link;
@@ -146,7 +147,7 @@ struct NodeState {
     /// Whether a working connection has just closed and is being replaced immediately. The node is
     /// not reported as down unless that attempt fails.
     reconnects: bool,
-    /// When a stale connection last had a timeout.
+    /// When a stale connection last had a timeout, or a failover was last suspected.
     stale_at: Option<Instant>,
     /// Set when a renewal fails; see `connect/attempts.rs`.
     urgency: Option<Urgency>,

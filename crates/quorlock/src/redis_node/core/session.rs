@@ -58,6 +58,9 @@ pub(super) struct Session {
     /// Whether the node is a group, and no check on this connection has found the pause to be over
     /// (rule 4 in `group/mod.rs`).
     pub(super) is_paused: bool,
+    /// Whether the connection is about to be replaced, because a check has found a former primary.
+    /// The check in the handshake does not count, or the client would reconnect without a pause.
+    pub(super) is_leaving: bool,
     /// Whether this handle has yet to send a lock request to the node, on any connection. Other
     /// clients can see this in the connection's name (`peers.rs`).
     pub(super) is_newcomer: bool,
@@ -98,6 +101,7 @@ impl Session {
         Self {
             number,
             is_paused: connection.gate.is_some() && check.pause != Pause::Over,
+            is_leaving: false,
             connection,
             check,
             is_newcomer,
@@ -127,6 +131,7 @@ impl Session {
         self.is_paused &= check.pause != Pause::Over;
         if check.view.changes >= self.check.view.changes {
             self.check = check;
+            self.is_leaving = self.may_have_successor();
             self.connection.invalidations.note_checked();
         }
     }

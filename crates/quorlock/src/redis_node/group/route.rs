@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::TryFutureExt;
 
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::redis_node::address::Server;
 use crate::redis_node::address::group::{Endpoint, GroupKind, join};
 use crate::redis_node::group::Group;
@@ -28,12 +28,33 @@ pub(crate) struct Route {
     pub(crate) gate: Option<Arc<Gate>>,
     /// The address of a group's primary at which a stream was opened.
     reached: OnceLock<Endpoint>,
+    /// The server's address, if a cluster member has redirected the attempt to it.
+    redirected_to: Option<Endpoint>,
 }
 
 impl Route {
     /// Returns the route to an independent server.
     pub(crate) fn direct(server: Server) -> Self {
-        Self { server, gate: None, reached: OnceLock::new() }
+        Self { server, gate: None, reached: OnceLock::new(), redirected_to: None }
+    }
+
+    /// Returns the route to the cluster member that `failure` names, if it is a `MOVED` reply.
+    /// A group follows no redirection, because only its witnesses decide where requests go.
+    ///
+    /// The member's certificate must match the URL's name. Managed services announce IP addresses
+    /// that their certificates lack.
+    pub(crate) fn follow(&self, failure: &Failure) -> Option<Self> {
+        if self.gate.is_some() {
+            return None;
+        }
+        let mut server = self.server.clone();
+        let (Server::Tcp { host, port } | Server::Tls { host, port, .. }) = &mut server else {
+            return None;
+        };
+        let target = moved_to(&failure.reason(), host)?;
+        host.clone_from(&target.host);
+        *port = target.port;
+        Some(Self { redirected_to: Some(target), ..Self::direct(server) })
     }
 
     /// Asks a group's witnesses for its primary.
@@ -45,7 +66,7 @@ impl Route {
         let primary = group.confirm(ROLL_CALL_REUSE).await?;
         let server = group.server(&primary.endpoint);
         let gate = Some(Arc::new(Gate::new(Arc::clone(group), primary)));
-        Ok(Self { server, gate, reached: OnceLock::new() })
+        Ok(Self { server, gate, reached: OnceLock::new(), redirected_to: None })
     }
 
     /// Opens a stream to the server.
@@ -112,7 +133,7 @@ impl Route {
     /// Completes the result of a connection attempt. For a group, the attempt fails if its tenure
     /// has ended, and a failure of the server includes the server's address.
     pub(crate) fn conclude<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
-        let Some(gate) = &self.gate else { return result };
+        let Some(gate) = &self.gate else { return result.map_err(|it| self.blame_target(it)) };
         if let Some(failure) = gate.closed() {
             return Err(failure);
         }
@@ -121,8 +142,19 @@ impl Route {
 
     /// Like [`conclude`](Self::conclude), for an attempt that is overdue.
     pub(crate) fn explain(&self, failure: Failure) -> Failure {
-        let Some(gate) = &self.gate else { return failure };
+        let Some(gate) = &self.gate else { return self.blame_target(failure) };
         gate.closed().unwrap_or_else(|| self.blame_primary(gate, failure))
+    }
+
+    /// Adds the target of the redirection, if there was one. The node's own address is healthy then.
+    fn blame_target(&self, failure: Failure) -> Failure {
+        let Some(target) = &self.redirected_to else { return failure };
+        let mut details = format!("redirected to {target}: {}", failure.reason());
+        if failure.is_caused_by(&Cause::SlotMoved) {
+            details += "; that member redirects again, so if this persists, check \
+                        `cluster-announce-ip` and `cluster-announce-port`";
+        }
+        failure.with_details(details)
     }
 
     fn blame_primary(&self, gate: &Gate, failure: Failure) -> Failure {
@@ -141,5 +173,39 @@ impl Route {
             details += &format!("; if clients cannot reach the announced address, see `{setting}`");
         }
         failure.with_details(details)
+    }
+}
+
+/// Parses `MOVED SLOT HOST:PORT`. An empty host stands for the `current_host`.
+fn moved_to(reply: &str, current_host: &str) -> Option<Endpoint> {
+    let (_slot, target) = reply.strip_prefix("MOVED ")?.split_once(' ')?;
+    let (host, port) = target.rsplit_once(':')?;
+    Endpoint::announced(if host.is_empty() { current_host } else { host }, port)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redirection_changes_the_address_but_not_the_name_in_the_certificate() {
+        let tls = |host: &str, port| Server::Tls {
+            host: host.to_owned(),
+            port,
+            name: "endpoint".to_owned(),
+            skips_verification: false,
+        };
+        for (reply, expected) in [
+            ("MOVED 1 10.0.0.9:8500", Some(tls("10.0.0.9", 8500))),
+            ("MOVED 1 fd00::9:8500", Some(tls("fd00::9", 8500))),
+            ("MOVED 1 :8500", Some(tls("endpoint", 8500))),
+            ("MOVED 1 ?:8500", None),
+            ("MOVED 1", None),
+            ("ASK 1 10.0.0.9:8500", None),
+        ] {
+            let failure = Failure::from_reply(NodeErrorKind::Refused, reply);
+            let route = Route::direct(tls("endpoint", 6379)).follow(&failure);
+            assert_eq!(route.map(|route| route.server), expected, "{reply}");
+        }
     }
 }

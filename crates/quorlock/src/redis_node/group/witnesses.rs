@@ -229,8 +229,8 @@ impl<'a> Witnesses<'a> {
         }
         let scheme = if address.has_tls() { "rediss" } else { "redis" };
         let details = format!(
-            "{}; add replicas, or use `{scheme}://PRIMARY?quarantine=off` if the cluster has one \
-             shard and a lock may have two holders after a restart or failover",
+            "{}; add replicas, or use a plain `{scheme}://` URL (see \"One managed Redis\" in \
+             docs/deployment.md)",
             failure.reason()
         );
         failure.with_details(details)

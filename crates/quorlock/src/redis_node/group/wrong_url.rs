@@ -56,6 +56,12 @@ pub(crate) fn cluster_member(address: &Address) -> Failure {
     Failure::with_source(NodeErrorKind::Cluster, why)
 }
 
+/// Returns the failure for a cluster that would spread the client's keys over several shards.
+pub(crate) fn missing_hash_tag() -> Failure {
+    let why = Cause::CrossSlot.described_as("it has several shards");
+    Failure::with_source(NodeErrorKind::Cluster, why)
+}
+
 /// Returns whether `INFO server` reports this `redis_mode`, which Valkey calls `server_mode`.
 fn has_mode(info: &RedisResult<Value>, mode: &str) -> bool {
     let info: String = read(info).unwrap_or_default();

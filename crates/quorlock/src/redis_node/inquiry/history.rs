@@ -61,7 +61,7 @@ fn queue<T: Send + 'static>(
     command: Cmd,
     parse: fn(Value) -> T,
 ) -> PendingReply<T> {
-    let mut reply = Box::pin(async move { inquirer.ask_any(command).await.map(parse) });
+    let mut reply = Box::pin(async move { inquirer.ask_primary(command).await.map(parse) });
     // The first poll queues the command.
     match (&mut reply).now_or_never() {
         Some(result) => Box::pin(ready(result)),

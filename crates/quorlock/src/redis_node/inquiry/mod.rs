@@ -17,6 +17,7 @@ use crate::holders::{Holder, Listing};
 use crate::quorum::message::Verb;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::Connection;
+use crate::redis_node::core::eligibility::Eligibility;
 use crate::redis_node::core::outbox::MAX_IN_FLIGHT;
 use crate::redis_node::protocol::holders::{self, holders_in};
 use crate::redis_node::protocol::reply::{failure, unexpected};
@@ -84,8 +85,7 @@ impl Inquirer {
         if let Some(failure) = refusal.filter(|it| it.is_caused_by(&Cause::PasswordRequired)) {
             return Err(failure);
         }
-        let reply = self.ask(&connection, holders::command(&keys, listing)).await;
-        let reply = reply.map_err(|failure| connection.reinterpret(failure))?;
+        let reply = self.ask(&connection, holders::command(&keys, listing)).await?;
         holders_in(keys, &reply).ok_or_else(|| unexpected(&reply))
     }
 
@@ -95,21 +95,42 @@ impl Inquirer {
         self.ask(&connection, command).await
     }
 
-    /// Queues `command` when first polled, and waits for the reply. Fails without sending anything
-    /// if too many inquiries are in flight.
+    /// Like [`ask_any`](Self::ask_any), but repeats a command that discovers a failover, even if the
+    /// caller has stopped waiting.
+    async fn ask_primary(&self, command: Cmd) -> Result<Value, Failure> {
+        let (connection, _) = self.node.connection()?;
+        let node = Arc::clone(&self.node);
+        self.run(async move {
+            let reply = send(&node, &connection, &command).await;
+            let is_rejected = reply.as_ref().is_err_and(Failure::suggests_failover);
+            if !is_rejected || !node.had_stale_connection() || !node.connected().await {
+                return reply;
+            }
+            match node.connection()? {
+                (_, Eligibility::Refused(_)) => reply,
+                (connection, _) => send(&node, &connection, &command).await,
+            }
+        })
+        .await
+    }
+
+    /// Queues `command` when first polled, and waits for the reply.
     async fn ask(&self, connection: &Connection, command: Cmd) -> Result<Value, Failure> {
+        let node = Arc::clone(&self.node);
+        let connection = connection.clone();
+        self.run(async move { send(&node, &connection, &command).await }).await
+    }
+
+    /// Runs `inquiry` to completion. Fails without starting it if too many are in flight.
+    async fn run(
+        &self,
+        inquiry: impl Future<Output = Result<Value, Failure>> + Send + 'static,
+    ) -> Result<Value, Failure> {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             return Err(NodeErrorKind::Overloaded.into());
         };
         // Queue the command now, so that it precedes every request that the caller makes afterward.
-        let pipeline = Arc::clone(&connection.pipeline);
-        let now = self.node.clock.now();
-        let mut sent = Box::pin(async move {
-            match pipeline.inquire(command, now).await {
-                Some(reply) => reply.map_err(failure),
-                None => Err(NodeErrorKind::Disconnected.into()),
-            }
-        });
+        let mut sent = Box::pin(inquiry);
         if let Some(reply) = (&mut sent).now_or_never() {
             return reply;
         }
@@ -121,5 +142,13 @@ impl Inquirer {
             drop(permit);
         }));
         reply.await.map_err(|_| Failure::from(NodeErrorKind::Down))?
+    }
+}
+
+/// Sends `command`, and tells the node if it fails.
+async fn send(node: &NodeCore, connection: &Connection, command: &Cmd) -> Result<Value, Failure> {
+    match connection.pipeline.inquire(command, node.clock.now()).await {
+        Some(reply) => reply.map_err(|error| node.note_failed_inquiry(connection, failure(error))),
+        None => Err(NodeErrorKind::Disconnected.into()),
     }
 }

@@ -13,6 +13,7 @@ use redis::Value;
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::{CONNECT_TIMEOUT, ChangeOutcome, Mode};
 use crate::redis_node::core::connection::Connection;
+use crate::redis_node::core::eligibility::Eligibility;
 use crate::redis_node::membership::monitor::Monitor;
 use crate::redis_node::membership::other_clients::{OtherClients, clients_that_may_hold};
 use crate::redis_node::membership::quarantine::{CheckReason, Checker};
@@ -43,7 +44,13 @@ impl Monitor {
         if self.group.is_some() {
             return Err(Failure::with_source(NodeErrorKind::Misconfigured, GROUP));
         }
-        let (connection, _) = self.node.connection()?;
+        let (connection, eligibility) = self.node.connection()?;
+        if let Eligibility::Refused(why) = eligibility
+            && why.kind() == NodeErrorKind::Cluster
+        {
+            // A record would lock out the clients that have the cluster's URL.
+            return Err(why);
+        }
         let Some(checker) = &self.checker else { return Ok(ChangeOutcome::Unchanged) };
         let timeout = RECONNECT_WINDOW + CONNECT_TIMEOUT;
         tokio::select! {

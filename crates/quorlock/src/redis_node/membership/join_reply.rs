@@ -118,6 +118,11 @@ impl JoinReply {
         self.state == RecordState::Accepted
     }
 
+    /// Returns whether the record was written by a client with a group's URL.
+    pub(super) fn has_group_record(&self) -> bool {
+        self.record.starts_with("2 ")
+    }
+
     /// Returns what this reply shows about a group's pause.
     pub(crate) fn pause(&self, now: Instant) -> Pause {
         if self.is_accepted() { Pause::at_age(self.intact_for, now) } else { Pause::Unknown }

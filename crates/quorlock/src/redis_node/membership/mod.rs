@@ -30,11 +30,11 @@
 //! `bootstrap.rs` ends the quarantine of a brand-new node. The results are stored in `core/`.
 
 mod bootstrap;
+mod cluster_layout;
 mod join_reply;
 pub(crate) mod monitor;
 mod other_clients;
 pub(crate) mod other_records;
 pub(crate) mod quarantine;
 pub(crate) mod servers;
-mod small_cluster;
 mod takeover;

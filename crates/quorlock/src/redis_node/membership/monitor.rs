@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::error::NodeErrorKind;
-use crate::quorum::node::CONNECT_TIMEOUT;
+use crate::quorum::node::{CONNECT_TIMEOUT, Urgency};
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::checks::LatestCheck;
 use crate::redis_node::core::connection::Connection;
@@ -65,6 +65,13 @@ impl Monitor {
         }
     }
 
+    /// Records that `connection` is the one to use, although a later handshake has begun a check.
+    pub(crate) fn keep_connection(&self, connection: &Connection) {
+        if let Some(checker) = &self.checker {
+            checker.other_records.set_connection(checker.index, Some(&connection.pipeline));
+        }
+    }
+
     /// Records that the node has no connection, so that another node may be its previous server.
     pub(crate) fn forget_server(&self) {
         if let Some(checker) = &self.checker {
@@ -76,14 +83,13 @@ impl Monitor {
     /// Repeats the node check on the current `connection` whenever the membership record changes,
     /// the pause or the quarantine expires, or a periodic check is due.
     ///
-    /// Resolves when the connection has to be replaced, because the server is a replica. After a
-    /// failover, the node's name leads to another server, but the connection to the old server
-    /// could stay open for a long time.
+    /// Resolves when the connection has to be replaced, because the server may be a former primary
+    /// (`core/failover.rs`).
     pub(crate) async fn keep_checked(&self, connection: &Connection) -> NodeErrorKind {
         let node = &self.node;
         if self.checker.is_none() {
-            // Without a membership record, a check is requested only when the server turns out to
-            // be read-only. Reconnect, because the node's name may lead to another server.
+            // Without a membership record, a check is requested only when a reply suggests a
+            // failover. Reconnect, because the node's name may lead to another server.
             connection.invalidations.check_needed().await;
             node.sleep(RECHECK).await;
             return NodeErrorKind::Disconnected;
@@ -95,6 +101,7 @@ impl Monitor {
                 biased;
                 () = connection.invalidations.check_needed() => {}
                 () = node.sleep_until(due) => {}
+                () = self.lock_is_at_risk(), if latest.may_have_successor => {}
                 never = self.watch_quarantined_group() => match never {},
                 never = self.keep_record_in_use(connection), if latest.may_evict_record => match never {},
             }
@@ -103,11 +110,18 @@ impl Monitor {
                 _ = self.check(CheckReason::Recheck) => {}
                 never = self.watch_for_silence() => match never {},
             }
-            if node.latest_check().is_some_and(|latest| latest.eligibility.is_replica()) {
+            if node.reason_to_leave().is_some() {
                 self.wait_briefly_for_replies().await;
-                return NodeErrorKind::Replica;
+                return NodeErrorKind::Disconnected;
             }
         }
+    }
+
+    /// Resolves when a held lock cannot wait for the regular check to find the new primary.
+    async fn lock_is_at_risk(&self) {
+        let checked_at = self.node.clock.now();
+        let due = |it: Urgency| it.critical_at.max(saturating_add(checked_at, it.interval));
+        self.node.urgently(due).await;
     }
 
     /// Tells the connection task if a check gets no replies. That task only times lock requests.

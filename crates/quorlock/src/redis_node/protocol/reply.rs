@@ -394,12 +394,6 @@ pub(crate) fn is_invalid_fence_counter(failure: &Failure) -> bool {
         && failure.is_caused_by(&Cause::InvalidFenceCounter)
 }
 
-/// Returns whether the server rejected a write, sent directly or from a script, because it is a
-/// replica.
-pub(crate) fn is_read_only(failure: &Failure) -> bool {
-    failure.is_server_reply() && failure.is_caused_by(&Cause::ReadOnly)
-}
-
 /// Converts the error of a command that contains no secrets into a failure.
 pub(crate) fn failure(error: RedisError) -> Failure {
     truncated(classify(error))

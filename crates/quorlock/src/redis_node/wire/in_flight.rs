@@ -8,7 +8,7 @@ use crate::error::NodeErrorKind;
 use crate::quorum::message::Reply;
 use crate::quorum::node::ReplyTo;
 use crate::redis_node::protocol::command::{self, ExpectedRecord, Form};
-use crate::redis_node::protocol::reply::{self, Outcome, is_read_only};
+use crate::redis_node::protocol::reply::{self, Outcome};
 use crate::redis_node::wire::pipeline::{Batchable, Driver, Pipeline};
 use crate::redis_node::wire::tracking::Invalidations;
 
@@ -128,7 +128,6 @@ impl GrantCheck {
             Reply::Failed(failure) if failure.kind() == NodeErrorKind::Forgot => {
                 invalidations.note_record_change();
             }
-            Reply::Failed(failure) if is_read_only(failure) => invalidations.request_check(),
             Reply::Granted | Reply::Counted(_)
                 if self.compared.is_none() && invalidations.changes() != self.changes =>
             {

@@ -57,6 +57,11 @@ impl Invalidations {
         Self { record, ..Self::default() }
     }
 
+    /// Returns whether the handle uses a membership record, and therefore runs node checks.
+    pub(crate) fn has_record(&self) -> bool {
+        self.record.is_some()
+    }
+
     pub(crate) fn refuses_listeners(&self) -> bool {
         self.refuses_listeners.load(Ordering::Relaxed)
     }
@@ -144,7 +149,7 @@ impl Invalidations {
 
     /// Counts a change to the membership record, if the node has one.
     fn note_possible_record_change(&self) {
-        if self.record.is_some() {
+        if self.has_record() {
             self.note_record_change();
         }
     }

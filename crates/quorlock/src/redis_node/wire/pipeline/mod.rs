@@ -84,9 +84,9 @@ impl<R: Batchable> Pipeline<R> {
 
     /// Like [`ask`](Self::ask), for an inquiry that a caller of the library has made at `now`.
     /// Returns `None` if the connection is gone without an error.
-    pub(crate) async fn inquire(&self, command: Cmd, now: Instant) -> Option<RedisResult<Value>> {
+    pub(crate) async fn inquire(&self, command: &Cmd, now: Instant) -> Option<RedisResult<Value>> {
         lock(&self.queue).oldest_inquiry.get_or_insert(now);
-        let reply = self.push_commands(&[command]).pop()?.await.ok()?;
+        let reply = self.push_commands(std::slice::from_ref(command)).pop()?.await.ok()?;
         Some(reply.and_then(Value::extract_error))
     }
 

@@ -88,7 +88,7 @@ fn with_hint(error: io::Error) -> io::Error {
             "the connection was closed during the TLS handshake: {DOWN_BEHIND_PROXY}, \
              have too many clients, or not support TLS (`redis://`)"
         );
-        return explained(Cause::WrongScheme, &hint);
+        return explained(Cause::TlsHangUp, &hint);
     }
     let tls_error = error.get_ref().and_then(|error| error.downcast_ref());
     if let Some(TlsError::InvalidMessage(_)) = tls_error {
