@@ -107,21 +107,28 @@ fn members_of_a_cluster_are_left_alone() {
         replica.query::<()>(&["CLUSTER", "REPLICATE", &id]).is_ok()
     });
     wait_until("the replica is in sync", || replica.has_info("master_link_status:up"));
+    wait_until("the cluster is up", || primary.query::<()>(&["GET", "a"]).is_ok());
     for member in [&primary, &replica] {
         let report = doctor(member);
-        assert!(finding(&report, "cluster").is_some(), "{report}");
+        assert!(finding(&report, "eviction").is_some(), "{report}");
         let findings = report["findings"].as_array().unwrap();
         assert!(findings.iter().all(|finding| commands(finding).is_empty()), "{report}");
     }
 
-    // Two members are too few for a cluster's URL, so the advice must be the parameter.
+    // Two members are too few for a cluster's URL, so the advice must be a plain one.
     let doctor = |url: &str| report(quorlock(url, &[]).env("QUORLOCK_PREFIX", "{locks}:"));
-    wait_until("the cluster is up", || primary.query::<()>(&["GET", "a"]).is_ok());
-    for url in [primary.url(), primary.url().replace("redis:", "redis+cluster:")] {
-        let report = doctor(&url);
-        assert!(report["findings"][0]["fix"].to_string().contains("?quarantine=off"), "{report}");
-    }
-    assert_eq!(doctor(&(primary.url() + "?quarantine=off"))["granting"], 1);
+    let report = doctor(&primary.url().replace("redis:", "redis+cluster:"));
+    assert!(report["findings"][0]["fix"].to_string().contains("a plain `redis://`"), "{report}");
+    let plain_url = primary.url() + "?quarantine=off";
+    let report = doctor(&plain_url);
+    assert!(report["granting"] == 1 && finding(&report, "cluster").is_none(), "{report}");
+
+    let third = Server::cluster_member(config).unwrap();
+    third.run(&["CLUSTER", "MEET", "127.0.0.1", &primary.port.to_string()]);
+    let members = || primary.query::<String>(&["CLUSTER", "NODES"]).unwrap().lines().count();
+    wait_until("the third member has joined", || members() == 3);
+    let report = doctor(&plain_url);
+    assert!(report["granting"] == 1 && finding(&report, "cluster").is_some(), "{report}");
 }
 
 #[test]
