@@ -15,8 +15,9 @@ pub(crate) struct Progress {
     pub(super) started: Instant,
     pub(super) abort: Abort,
     route: Mutex<Option<Arc<Route>>>,
-    /// When the stream opened. That is not a reply, because a frozen server accepts connections too.
-    opened_at: Mutex<Option<Instant>>,
+    /// When a stream last opened or a reply last arrived. Opening is not a reply, because a frozen
+    /// server accepts connections too.
+    heard_at: Mutex<Option<Instant>>,
     replied_at: Mutex<Option<Instant>>,
 }
 
@@ -27,7 +28,7 @@ impl Progress {
             started,
             abort,
             route: Mutex::new(None),
-            opened_at: Mutex::new(None),
+            heard_at: Mutex::new(None),
             replied_at: Mutex::new(None),
         }
     }
@@ -39,16 +40,16 @@ impl Progress {
     }
 
     pub(super) fn note_open(&self, now: Instant) {
-        *lock(&self.opened_at) = Some(now);
+        *lock(&self.heard_at) = Some(now);
     }
 
     /// Returns when the attempt last heard from the server.
     pub(super) fn heard_at(&self) -> Option<Instant> {
-        let opened_at = *lock(&self.opened_at);
-        opened_at.max(*lock(&self.replied_at))
+        *lock(&self.heard_at)
     }
 
     pub(super) fn note_reply(&self, now: Instant) {
+        *lock(&self.heard_at) = Some(now);
         *lock(&self.replied_at) = Some(now);
     }
 
