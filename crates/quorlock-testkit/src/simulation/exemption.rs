@@ -69,6 +69,9 @@ pub enum Exemption {
     PartialView,
     /// A reader returned `Held` late, because of the rounds that find out why it was denied.
     DenialExplained,
+    /// A call reconnected and repeated its request, because a node had just replied as a former
+    /// primary would.
+    SuspectedFailover,
 }
 
 impl Exemption {
@@ -89,6 +92,7 @@ impl Exemption {
         Self::PermanentError,
         Self::LongQuarantine,
         Self::DenialExplained,
+        Self::SuspectedFailover,
         Self::JobLostItsLock,
         Self::JobCanceled,
         Self::RecordsLost,
@@ -124,6 +128,7 @@ impl Exemption {
             Self::PermanentError => "G7: wait ended by a permanent error",
             Self::LongQuarantine => "G7: wait ended by a long quarantine",
             Self::DenialExplained => "G7: a reader asked why it was denied",
+            Self::SuspectedFailover => "G7: repeated after a suspected failover",
             Self::JobLostItsLock => "G9: no record before the lock was lost",
             Self::JobCanceled => "G9: no record before a cancellation",
             Self::RecordsLost => "G9: records lost before the release",

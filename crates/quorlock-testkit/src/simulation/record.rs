@@ -46,6 +46,8 @@ struct Inner {
     data_losses: Vec<(Duration, usize)>,
     /// The ID of each client, with which its lock values start.
     client_ids: BTreeMap<usize, String>,
+    /// The latest time at which a reply like a former primary's is sent or received.
+    suspected_failover: Option<Duration>,
 }
 
 #[derive(Clone, Debug)]
@@ -146,6 +148,19 @@ impl Record {
             // Clients cannot tell that the data is intact, so they may treat these keys as lost.
             backing.record_data_loss(node, keys);
         }
+    }
+
+    /// Records that a node rejects requests with `error` from now on, for `length`.
+    pub(super) fn record_rejections(&self, error: &str, length: Duration) {
+        if error.contains("READONLY") || error.contains("LOADING") {
+            let latest = &mut lock(&self.inner).suspected_failover;
+            *latest = Some(self.now() + length).max(*latest);
+        }
+    }
+
+    /// Returns whether a client may have had reason to suspect a failover at `since` or later.
+    pub(super) fn has_suspected_failover(&self, since: Duration) -> bool {
+        lock(&self.inner).suspected_failover.is_some_and(|at| at >= since)
     }
 
     /// Returns the nodes that may have lost their data within `period`.
@@ -410,6 +425,10 @@ impl Observer for ClientEvents {
             && let Some(shortfall) = jobs.observe(client, event, self.record.now())
         {
             self.check_shortfall(shortfall);
+        }
+        if let Event::NodeRefused { error, .. } | Event::NodeFailing { error, .. } = event {
+            // The network may deliver a rejection long after its fault has ended.
+            self.record.record_rejections(&error.to_string(), Duration::ZERO);
         }
         match event {
             Event::Acquired { rounds: 2, .. } => {

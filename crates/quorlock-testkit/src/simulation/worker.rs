@@ -20,6 +20,9 @@ use crate::history::{Action, Event, Recorder};
 
 /// The longest time that the library waits for its initial connections before sending requests.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// How long a call waits for the connection to a new primary. Calls do that for as long after a
+/// failover was suspected.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest time that competing clients may need to resolve a split vote.
 const SPLIT_VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const MS: Duration = Duration::from_millis(1);
@@ -122,6 +125,8 @@ impl Worker {
             self.counters.count_exemption(Exemption::DenialExplained);
             bound += limit * 3;
         }
+        let reconnecting = if matches!(op.call, Call::TryLock) { FAILOVER_TIMEOUT } else { limit };
+        let bound = self.allow_repeat(timing, bound, reconnecting + limit + certifying);
         self.check_timing("acquire", timing, bound);
         self.check_acquire(op, result.as_ref(), ret - inv);
         if let Some(Err(error)) = &result
@@ -302,8 +307,22 @@ impl Worker {
         future: impl Future<Output = T>,
     ) -> Option<T> {
         let (output, timing) = self.timed(cancel, future).await;
+        let bound = match call {
+            "extend" | "resume" => self.allow_repeat(timing, bound, FAILOVER_TIMEOUT + bound),
+            _ => bound,
+        };
         self.check_timing(call, timing, bound);
         output
+    }
+
+    /// Adds the time for a `repeat` to `bound`, if the call needed it and may have met a failover.
+    fn allow_repeat(&self, timing: Timing, bound: Duration, repeat: Duration) -> Duration {
+        let since = timing.at.saturating_sub(FAILOVER_TIMEOUT);
+        if timing.took <= bound + SLACK || !self.record.has_suspected_failover(since) {
+            return bound;
+        }
+        self.counters.count_exemption(Exemption::SuspectedFailover);
+        bound + repeat
     }
 
     /// Runs a call and measures it. The output is `None` if the call was dropped after `cancel`.

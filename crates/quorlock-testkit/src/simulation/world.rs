@@ -123,7 +123,7 @@ pub(super) struct World {
     /// Whether each node refuses to close old connections (`CLIENT KILL`).
     pub(super) refuses_kill: Vec<bool>,
     /// The error that each node replies with during an `ErrorReply` fault.
-    errors: Vec<&'static str>,
+    pub(super) errors: Vec<&'static str>,
     dice: Mutex<Dice>,
     /// The keys that a crash or a returning server has restored.
     restored: Mutex<BTreeSet<(usize, String, Arc<str>)>>,
