@@ -1,10 +1,14 @@
 //! `--at-most`, which lets up to N hosts run a command at the same time.
 
-use std::process::Stdio;
+use std::fs::read_dir;
+use std::io::{Write, pipe};
+use std::process::{ExitStatus, Stdio};
+use std::thread::sleep;
+use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::support::{Nodes, Started, text};
+use crate::support::{Nodes, Started, text, until};
 
 /// Runs `quorlock run OPTIONS -- sh -c SCRIPT` and returns its exit code and output.
 fn run_script(nodes: &Nodes, options: &str, script: &str) -> (Option<i32>, String) {
@@ -16,23 +20,29 @@ fn run_script(nodes: &Nodes, options: &str, script: &str) -> (Option<i32>, Strin
 fn at_most_two_of_five_hosts_run_at_the_same_time() {
     let nodes = Nodes::shared();
     let directory = tempfile::tempdir().unwrap();
-    // Each job counts the running jobs, including itself, until it has seen two or times out.
-    let script = "mkdir $QUORLOCK_NAME || exit 9; most=0
-        for look in $(seq 200); do
-            now=$(ls | wc -l); [ $now -gt $most ] && most=$now; [ $look -gt 20 ] && [ $most -gt 1 ] && break; sleep 0.01
-        done; rmdir $QUORLOCK_NAME; echo $most";
+    // Each job has a directory while it runs, and exits when it can read a line from the pipe.
+    let script = "mkdir $QUORLOCK_NAME || exit 9; read _; rmdir $QUORLOCK_NAME";
+    let (reader, mut writer) = pipe().unwrap();
     let start = |_| {
         let mut command = nodes.script("--at-most 2 import", script);
-        Started::new(command.current_dir(&directory))
+        Started::new(command.current_dir(&directory).stdin(reader.try_clone().unwrap()))
     };
-    let mut most = [0; 5].map(start).map(|mut host| {
-        assert_eq!(host.wait().code(), Some(0));
-        host.line()
-    });
-    most.sort_unstable();
-    // The last job may run alone.
-    assert!(most.iter().all(|most| ["1", "2"].contains(&&**most)), "{most:?}");
-    assert_eq!(most[4], "2");
+    let mut hosts = [0; 5].map(start);
+    for finished in 0..hosts.len() {
+        let expected = (hosts.len() - finished).min(2);
+        until("every free slot is taken", || {
+            let exits: Vec<_> = hosts.iter_mut().filter_map(Started::ended).collect();
+            assert!(exits.iter().all(ExitStatus::success), "{exits:?}");
+            let slots = read_dir(&directory).unwrap().map(|slot| slot.unwrap().file_name());
+            let slots: Vec<_> = slots.collect();
+            assert!(slots.iter().all(|slot| slot == "import" || slot == "import#2"), "{slots:?}");
+            (exits.len() == finished && slots.len() == expected).then_some(())
+        });
+        // Give a third job time to start, if it wrongly can.
+        sleep(Duration::from_millis(200));
+        writeln!(writer).unwrap();
+    }
+    assert_eq!(hosts.map(|mut host| host.wait().code()), [Some(0); 5]);
 }
 
 #[test]

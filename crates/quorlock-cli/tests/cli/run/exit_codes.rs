@@ -120,7 +120,7 @@ fn invalid_arguments_and_settings_exit_with_125_and_an_explanation() {
         ("--wait soon a -- true", "soon"),
         ("-n -w 5s a -- true", "cannot be used with"),
         ("--ttl 2h a -- true", "max_ttl"),
-        ("--ttl 100ms a -- true", "too short"),
+        ("--ttl 200ms a -- true", "too short"),
         ("quorlock:x -- true", "quorlock:"),
     ] {
         let (code, printed) = exit_code_and_output(&mut nodes.run(options.split(' ')));
@@ -141,7 +141,7 @@ fn run_prints_one_line_and_exits_with_69_without_a_quorum() {
 #[test]
 fn every_process_uses_the_selected_log_format() {
     let nodes = Nodes::shared();
-    for options in ["json -- /no/such/program", "--ttl 100ms json -- true"] {
+    for options in ["json -- /no/such/program", "--ttl 200ms json -- true"] {
         let options = format!("--log-format json {options}");
         let (_, printed) = exit_code_and_output(&mut nodes.run(options.split(' ')));
         assert!(printed.starts_with(r#"{"message":""#), "{printed}");
