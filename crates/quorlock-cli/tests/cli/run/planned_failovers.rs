@@ -10,17 +10,16 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorlock::{Guard, Redlock};
+use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
+use quorlock::{Builder, Guard, NodeStatus, Redlock};
 use quorlock_testkit::group::{Group, GroupBuilder, Member, NAME, PREFIX, Topology};
-use quorlock_testkit::manual_page;
+use quorlock_testkit::{manual_page, poll, scaled};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::environment::cli;
 use crate::support::{Process, Started};
 
-/// The default TTL, which is also the shortest `max_ttl` that allows it.
-const TTL: Duration = Duration::from_secs(10);
 /// The interval at which a sentinel polls the servers.
 const POLL_MILLIS: u64 = 10_000;
 /// The locks that commands hold throughout, and that the library holds throughout.
@@ -29,10 +28,47 @@ const GUARDS: [&str; 3] = ["guard-0", "guard-1", "guard-2"];
 /// The number of run-once jobs that start just before, during and just after each failover.
 const JOBS: u32 = 6;
 
+/// Returns the TTL and `max_ttl` of all clients. At full scale, it is the default TTL.
+///
+/// A command survives a failover that takes 40% of its TTL. With the default, that is four seconds,
+/// and on an overloaded host, the failover and the clients' handshakes have taken six.
+fn ttl() -> Duration {
+    Duration::from_secs(scaled(20, 10))
+}
+
+fn builder(group: &Group) -> Builder {
+    Redlock::builder([group.url()]).prefix(PREFIX).ttl(ttl()).max_ttl(ttl())
+}
+
+/// Returns a connected handle with the longest request timeout, for steps that are not under test.
+async fn patient_handle(group: &Group) -> Redlock {
+    let redlock = builder(group).time_limit(ttl()).build().unwrap();
+    let is_checked =
+        |status: &NodeStatus| matches!(status, NodeStatus::Voting | NodeStatus::Quarantined { .. });
+    poll::eventually(3 * ttl(), "the handle has checked the group", async || {
+        is_checked(&redlock.connect().await.unwrap()[0].1)
+    })
+    .await;
+    redlock
+}
+
+/// Backdates the membership record of a new group, because a group cannot be bootstrapped.
+async fn skip_first_quarantine(group: &Group) {
+    patient_handle(group).await.close(ttl()).await.unwrap();
+    let primary = group.settle().await.unwrap();
+    let key = format!("{MEMBERSHIP_KEY_PREFIX}{PREFIX}");
+    let record: String = primary.query(&["GET", &key]).await.unwrap();
+    let mut fields: Vec<_> = record.split(' ').collect();
+    // This is the time since which the group has lost no lock.
+    fields[2] = "0";
+    primary.command(&["SET", &key, &fields.join(" ")]).await.unwrap();
+}
+
 fn quorlock(group: &Group, args: &[&str]) -> Command {
     let mut command = cli();
     command.args(args).stdin(Stdio::null()).env("QUORLOCK_NODES", group.url());
-    command.env("QUORLOCK_PREFIX", PREFIX).env("QUORLOCK_MAX_TTL", "10s");
+    let ttl = format!("{}s", ttl().as_secs());
+    command.env("QUORLOCK_PREFIX", PREFIX).env("QUORLOCK_TTL", &ttl).env("QUORLOCK_MAX_TTL", &ttl);
     command
 }
 
@@ -70,7 +106,7 @@ async fn run_jobs(group: &Group, round: u64, directory: &Path) {
         let (run, name) = (format!("run-{round}"), format!("job-{job}"));
         let script = format!("sleep 0.3; echo ran >>{name}");
         // A failed test stops the nodes, and cannot exit before this process does.
-        let mut command = quorlock(group, &["run", "--wait-for-nodes", "45s", "--once", &run]);
+        let mut command = quorlock(group, &["run", "--wait-for-nodes", "60s", "--once", &run]);
         command.args([&name, "--", "sh", "-c", &script]);
         command.current_dir(directory);
         let output = spawn_blocking(move || command.output().unwrap()).await.unwrap();
@@ -98,11 +134,16 @@ async fn planned_failovers_cost_no_work(group: GroupBuilder) {
     let Some(group) = group else { return };
     let rounds = std::env::var("PLANNED_FAILOVERS").map_or(1, |count| count.parse().unwrap());
     let directory = tempfile::tempdir().unwrap();
-    let redlock = Redlock::builder([group.url()]).prefix(PREFIX).max_ttl(TTL).build().unwrap();
+    skip_first_quarantine(&group).await;
+    let redlock = builder(&group).build().unwrap();
     let mut guards = Vec::new();
     let mut commands = Vec::new();
     for (guard, command) in GUARDS.into_iter().zip(COMMANDS) {
-        guards.push(redlock.lock(guard).wait_for(3 * TTL).await.unwrap());
+        if !guards.is_empty() {
+            // This spreads the renewals over their interval.
+            sleep(ttl() / 9).await;
+        }
+        guards.push(redlock.lock(guard).wait_for(3 * ttl()).await.unwrap());
         let args = ["run", command, "--", "sh", "-c", "echo started; exec sleep 86400"];
         let started = Started::new(quorlock(&group, &args).stderr(Stdio::null()));
         commands.push(
@@ -111,8 +152,6 @@ async fn planned_failovers_cost_no_work(group: GroupBuilder) {
                 .unwrap()
                 .unwrap(),
         );
-        // This spreads the renewals over their interval.
-        sleep(TTL / 9).await;
     }
     let script = async {
         for round in 0..rounds {
@@ -135,11 +174,11 @@ async fn planned_failovers_cost_no_work(group: GroupBuilder) {
                 guards.iter().all(|guard| guard.is_valid()),
                 "a guard was lost in round {round}"
             );
-            let holders = redlock.holders(COMMANDS).await.unwrap();
+            let holders = patient_handle(&group).await.holders(COMMANDS).await.unwrap();
             assert_eq!(holders.by_quorum.len(), COMMANDS.len(), "round {round}: {holders}");
             if round + 1 < rounds {
                 // Together with the quarantine, this is the interval that the manual asks for.
-                sleep(TTL + TTL / 2).await;
+                sleep(ttl() + ttl() / 2).await;
             }
         }
     };
