@@ -112,6 +112,28 @@ fn encoding_case_and_list_syntax_do_not_change_the_settings() {
 }
 
 #[test]
+fn each_variable_sets_its_value_on_the_handle() {
+    let default = || Host::new().with("QUORLOCK_NODES", THREE).with("QUORLOCK_LABEL", "default");
+    let builder = |host: Host| host.resolve(&nodes(&[])).unwrap().builder();
+    let unset = || builder(default());
+    let seconds = std::time::Duration::from_secs;
+    for (variable, value, expected) in [
+        ("QUORLOCK_NODE_NAMES", "x,y,z", unset().node_names(["x", "y", "z"])),
+        ("QUORLOCK_PREFIX", "app:", unset().prefix("app:")),
+        ("QUORLOCK_TTL", "7s", unset().ttl(seconds(7))),
+        ("QUORLOCK_MAX_TTL", "2m", unset().max_ttl(seconds(120))),
+        ("QUORLOCK_TIME_LIMIT", "2s", unset().time_limit(seconds(2))),
+        ("QUORLOCK_DURABLE_NODES", "true", unset().durable_nodes()),
+        ("QUORLOCK_DRIFT_FACTOR", "0.05", unset().drift_factor(0.05)),
+        ("QUORLOCK_LABEL", "web-1", unset().label("web-1")),
+    ] {
+        let actual = format!("{:?}", builder(default().with(variable, value)));
+        assert_eq!(actual, format!("{expected:?}"), "{variable}");
+        assert_ne!(actual, format!("{:?}", unset()), "{variable}");
+    }
+}
+
+#[test]
 fn options_override_variables_and_variables_override_the_file() {
     let host = Host::new().with("QUORLOCK_PREFIX", "variable/");
     let file =
@@ -195,7 +217,11 @@ fn the_password_for_sentinels_has_its_own_settings_and_is_withheld_too() {
     let from_variable =
         host().with_default_file("sentinel_password_env = 'PW'").with("PW", "hunter2");
     let direct = host().with("QUORLOCK_SENTINEL_PASSWORD", "hunter2");
-    for host in [&from_file, &from_variable, &direct] {
+    let secret = from_file.home.path().join(".config/secret").display().to_string();
+    let file_variable = host().with("QUORLOCK_SENTINEL_PASSWORD_FILE", &secret);
+    let indirect = host().with("QUORLOCK_SENTINEL_PASSWORD_ENV", "PW").with("PW", "hunter2");
+    for host in [&from_file, &from_variable, &direct, &file_variable, &indirect] {
+        println!("case: {:?}", host.variables);
         let password: login::Password =
             serde_json::from_value(host.read()["sentinel_password"].clone()).unwrap();
         assert_eq!(password.read().as_deref(), Ok("hunter2"));

@@ -10,6 +10,8 @@ mod doctor;
 mod environment;
 mod manual;
 #[cfg(target_os = "linux")]
+mod output;
+#[cfg(target_os = "linux")]
 mod pipes;
 #[cfg(target_os = "linux")]
 mod run;

@@ -193,6 +193,11 @@ impl Nodes {
         });
     }
 
+    /// Kills the node with the given index.
+    pub(crate) fn crash(&self, index: usize) {
+        self.runtime.block_on(self.cluster.node(index).crash()).unwrap();
+    }
+
     /// Sets the clocks of the embedded nodes with the given indices ten minutes ahead.
     pub(crate) fn advance_clocks(&self, indices: std::ops::Range<usize>) {
         let _runtime = self.runtime.enter();

@@ -164,7 +164,7 @@ fn a_retired_job_is_overdue_until_it_is_forgotten() {
 
 #[test]
 fn the_history_of_a_yearly_job_outlives_its_next_run() {
-    let nodes = Nodes::shared();
+    let nodes = &Nodes::with(1, "");
     let yesterday = Timestamp::now() - SignedDuration::from_hours(24);
     let schedule = yesterday.strftime("CRON_TZ=UTC 0 0 %d %m *").to_string();
     assert!(
@@ -172,6 +172,8 @@ fn the_history_of_a_yearly_job_outlives_its_next_run() {
     );
     // A run by hand must neither shorten the history nor drop the schedule.
     quorlock(nodes, "run yearly -- true");
+    // Another job's shorter history must not shorten the index of all jobs either.
+    assert_eq!(quorlock(nodes, "run beside-yearly -- true").0, 0);
     assert!(job_row(nodes, "yearly").contains(&format!(" {schedule} (")));
     for key in ["quorlock:history:yearly", "quorlock:jobs:"] {
         let left = nodes
@@ -266,7 +268,8 @@ fn locks_lists_only_what_quorlock_clients_hold() {
     assert!(code == 0 && table.lines().count() == 2 && table.contains(" held "), "{table}");
     let status = quorlock(&nodes, "status 100%ü").1;
     assert!(status.starts_with(&format!("`{slot}`: held by `web-1`")), "{status}");
-    (0..200).for_each(|key| nodes.send_to_first(3, &["SET", &format!("data:{key}"), ""]));
+    let add_keys = "for key = 1, 200 do redis.call('SET', 'data:' .. key, '') end";
+    nodes.send_to_first(3, &["EVAL", add_keys, "0"]);
     let (code, printed) = quorlock(&nodes, "locks --limit 10");
     assert!(
         code == 1 && printed.contains("may be incomplete") && !printed.contains("data:"),

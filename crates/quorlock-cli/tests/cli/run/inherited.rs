@@ -1,6 +1,7 @@
 //! The file descriptors and environment that the command inherits, and the variables that `run`
 //! adds.
 
+use jiff::Timestamp;
 use nix::sys::signal::{SigSet, Signal};
 
 use crate::support::{BARE, Nodes, Started, text};
@@ -63,12 +64,43 @@ old=$(token); new=$(token); [ \"$new\" -gt \"$old\" ] && echo newer";
 }
 
 #[test]
+fn every_kind_of_run_gets_its_variables() {
+    let nodes = Nodes::with(1, "");
+    // The latest run was due two hours ago, so no run begins during the test.
+    let due = Timestamp::from_second(Timestamp::now().as_second() / 60 * 60 - 7_200).unwrap();
+    let schedule = format!("--timezone UTC --schedule {} ", due.strftime("%H:%M"));
+    let script = "echo $QUORLOCK_NAME $QUORLOCK_NODES ${QUORLOCK_FENCING_TOKEN-unset} \
+                  ${QUORLOCK_ONCE-unset} ${QUORLOCK_SCHEDULED_AT-unset}";
+    for (kind, options, run) in [
+        ("plain", "", "unset unset"),
+        ("no-wait", "--no-wait ", "unset unset"),
+        ("slot", "--at-most 1 ", "unset unset"),
+        ("once", "--once v1 ", "v1 unset"),
+        ("once-no-wait", "--no-wait --once v1 ", "v1 unset"),
+        ("forced", "--force --once v1 ", "v1 unset"),
+        ("scheduled", &schedule, &format!("{} {due}", due.strftime("%F"))),
+    ] {
+        for fenced in ["", "--fenced "] {
+            let name = format!("{kind}{}", fenced.trim());
+            let output = nodes.script(&format!("{options}{fenced}{name}"), script).output();
+            let counter = nodes.first_value(&format!("quorlock:fence:{name}"));
+            assert_eq!(counter.is_none(), fenced.is_empty(), "{name}");
+            let token = counter.as_deref().unwrap_or("unset");
+            assert_eq!(text(&output.unwrap()), format!("{name} {} {token} {run}\n", nodes.urls()));
+        }
+    }
+}
+
+#[test]
 #[cfg_attr(not(linux), ignore = "only Linux publishes the deadline")]
 fn a_shell_script_can_see_whether_its_lock_is_valid() {
     let valid = "\
 read until <\"$QUORLOCK_VALID_UNTIL\"; read up _ </proc/uptime
 left=$((${until%.*} - ${up%.*})); [ $left -gt 20 ] && [ $left -le 31 ] && echo valid";
-    assert_prints(&format!("\"$QUORLOCK\" run --ttl 30s valid -- sh -c '{valid}'"), "valid\n");
+    for once in ["", "--once v1"] {
+        let script = format!("\"$QUORLOCK\" run --ttl 30s {once} valid -- sh -c '{valid}'");
+        assert_prints(&script, "valid\n");
+    }
 }
 
 #[test]
