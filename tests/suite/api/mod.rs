@@ -2,6 +2,7 @@
 
 mod blocking;
 mod blocking_exit;
+mod defaults;
 mod errors;
 mod formatting;
 mod history;
