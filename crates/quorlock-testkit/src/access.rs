@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, RedisResult, Value};
 use tokio::time::{sleep, timeout};
 
@@ -193,24 +194,49 @@ pub fn free_loopback() -> Option<SocketAddr> {
 
 /// Connects, sends one command, and returns the reply.
 pub(crate) async fn query(url: &str, args: &[&str], limit: Duration) -> RedisResult<Value> {
+    query_and_keep(url, args, limit).await.map(|(reply, _)| reply)
+}
+
+/// Like [`query`], but also returns the connection, which has no timeout of its own.
+async fn query_and_keep(
+    url: &str,
+    args: &[&str],
+    limit: Duration,
+) -> RedisResult<(Value, MultiplexedConnection)> {
     let client = Client::open(url)?;
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(limit))
-        .set_response_timeout(Some(limit));
+    let config =
+        AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
     let request = async {
         let mut connection = client.get_multiplexed_async_connection_with_config(&config).await?;
-        let mut command = redis::Cmd::new();
-        command.arg(args);
-        command.query_async(&mut connection).await
+        let reply = send(&mut connection, args, limit).await?;
+        Ok((reply, connection))
     };
-    // The Redis client also sends commands while connecting, and applies no timeout to them.
     timeout(limit, request).await.unwrap_or_else(|_| Err(timed_out(limit)))
+}
+
+/// Sends one command on `connection`, and waits up to `limit` for the reply.
+pub(crate) async fn send(
+    connection: &mut MultiplexedConnection,
+    args: &[&str],
+    limit: Duration,
+) -> RedisResult<Value> {
+    let mut command = redis::Cmd::new();
+    command.arg(args);
+    timeout(limit, command.query_async(connection)).await.unwrap_or_else(|_| Err(timed_out(limit)))
 }
 
 /// Sends `PING` until the node replies, for at most [`READY_TIMEOUT`].
 pub(crate) async fn wait_until_ready(url: &str) -> RedisResult<()> {
+    ready_connection(url).await.map(drop)
+}
+
+/// Like [`wait_until_ready`], but returns the connection on which the node replied.
+pub(crate) async fn ready_connection(url: &str) -> RedisResult<MultiplexedConnection> {
     let polling = async {
-        while query(url, &["PING"], PING_TIMEOUT).await.is_err() {
+        loop {
+            if let Ok((_, connection)) = query_and_keep(url, &["PING"], PING_TIMEOUT).await {
+                return connection;
+            }
             sleep(POLL_EVERY).await;
         }
     };

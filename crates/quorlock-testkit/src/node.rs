@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use redis::{FromRedisValue, Value};
 use tokio::sync::Mutex;
 
-use crate::access::{self, Access, READY_TIMEOUT, query};
+use crate::access::{self, Access, READY_TIMEOUT};
 use crate::backend::Backend;
 use crate::bootstrap::is_membership_key;
 use crate::container::ContainerNode;
@@ -255,8 +255,9 @@ impl Node {
         if ALTERING.iter().any(|altering| altering.eq_ignore_ascii_case(name)) {
             self.altered.store(true, std::sync::atomic::Ordering::Relaxed);
         }
-        self.wait_until_ready().await?;
-        let reply = query(&self.url, args, READY_TIMEOUT).await;
+        let ready = access::ready_connection(&self.url).await;
+        let mut connection = ready.map_err(|error| self.not_ready(&error.to_string()))?;
+        let reply = access::send(&mut connection, args, READY_TIMEOUT).await;
         reply.map_err(|source| self.command_error(name, source))
     }
 
