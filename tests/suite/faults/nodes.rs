@@ -177,9 +177,11 @@ impl Latencies {
 /// median latency with five healthy nodes. The handles take turns, and have three nodes in common.
 async fn worst_slowdown(handles: &[Redlock; 3]) -> f64 {
     let mut latencies = [(); 3].map(|()| Latencies::default());
-    for _ in 0..300 {
+    for _ in 0..scaled(100, 300) {
         for (i, latencies) in latencies.iter_mut().enumerate() {
+            let start = Instant::now();
             latencies.add(&handles[i], &format!("of handle {i}")).await;
+            assert!(start.elapsed() < BOUND / 2, "handle {i} waited for the request timeout");
         }
     }
     let [healthy, one, two] = latencies;
@@ -216,8 +218,7 @@ async fn assert_no_slowdown(fault: fn(usize) -> Fault) {
     const MAX_SLOWDOWN: f64 = 5.0;
     let mut best = f64::INFINITY;
     for _ in 0..3 {
-        let measured = tokio::time::timeout(2 * BOUND, worst_slowdown(&handles)).await;
-        best = best.min(measured.expect("operations are waiting for the request timeout"));
+        best = best.min(worst_slowdown(&handles).await);
         if best <= MAX_SLOWDOWN {
             return;
         }

@@ -1,7 +1,9 @@
 //! Tests that competing clients hold a lock one at a time (guarantee G1), and that each of them
 //! eventually acquires it.
 
-use crate::support::{BOUND, MAX_TTL, MS, cluster, eventually, holders, pipes, proxied, redlock};
+use crate::support::{
+    BOUND, MAX_TTL, MS, cluster, eventually, holders, patient, pipes, proxied, redlock,
+};
 use futures::future::{join_all, try_join_all};
 use quorlock::{Error, Guard, Redlock};
 use quorlock_testkit::checker::{Checker, Losses, holds};
@@ -109,7 +111,7 @@ async fn contend(mut client: Client, mut dice: Dice, stop: Arc<AtomicBool>) -> C
 async fn g1_quorlock_and_a_plain_set_nx_client_exclude_each_other() {
     const ROUNDS: usize = 200;
     let cluster = cluster(5).await;
-    let redlock = redlock(&cluster);
+    let redlock = patient(&cluster).build().unwrap();
     let plain = PlainClient::connect(&cluster).await;
     let (mut ours, mut theirs) = (0, 0);
     for round in 0..ROUNDS {
