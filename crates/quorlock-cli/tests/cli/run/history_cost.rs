@@ -17,10 +17,7 @@ fn proxied(nodes: &Nodes, proxy: &CommandProxy, line: &str) -> Command {
     let node = nodes.first_address();
     let url = nodes.urls().replace(&node.to_string(), &proxy.addr().to_string());
     let mut command = nodes.quorlock(line.split(' '));
-    command
-        .env("QUORLOCK_NODES", url)
-        .env("QUORLOCK_NODE_NAMES", format!("{node}/0"))
-        .env("QUORLOCK_TIME_LIMIT", "3s");
+    command.env("QUORLOCK_NODES", url).env("QUORLOCK_NODE_NAMES", format!("{node}/0"));
     command
 }
 

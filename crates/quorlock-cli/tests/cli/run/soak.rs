@@ -19,7 +19,7 @@ const PLAIN_RUNS: usize = 30;
 
 #[test]
 fn the_memory_of_the_nodes_returns_to_a_constant() {
-    let nodes = Nodes::start();
+    let nodes = Nodes::with(3, "");
     if nodes.are_embedded() {
         return skip("embedded nodes do not report their memory");
     }
@@ -48,11 +48,11 @@ fn the_memory_of_the_nodes_returns_to_a_constant() {
 fn used_memory(nodes: &Nodes) -> Vec<u64> {
     // On Redis 8, `used_memory` includes the Lua heap, which varies by more than 100 kB between
     // collections. This command resets that heap.
-    nodes.send_to_first(5, &["SCRIPT", "FLUSH", "SYNC"]);
+    nodes.query(&["SCRIPT", "FLUSH", "SYNC"]);
     // This frees the latency histograms, which take 24 kB for each command that was ever used.
-    nodes.send_to_first(5, &["CONFIG", "RESETSTAT"]);
+    nodes.query(&["CONFIG", "RESETSTAT"]);
     // On a busy machine, ordinary commands are slow enough to be logged.
-    nodes.send_to_first(5, &["SLOWLOG", "RESET"]);
+    nodes.query(&["SLOWLOG", "RESET"]);
     let samples = (0..5).map(|_| nodes.info("used_memory"));
     let lowest = |a: Vec<u64>, b: Vec<u64>| a.into_iter().zip(b).map(|(a, b)| a.min(b)).collect();
     samples.reduce(lowest).expect("there are samples")
@@ -63,9 +63,7 @@ fn round(nodes: &Nodes, number: usize) {
     let name = format!("soak-{number}");
     let start = |options: &str, script: &str| {
         let mut command = nodes.script(&format!("{options} {name}"), script);
-        Started::new(
-            command.env("QUORLOCK_TIME_LIMIT", "3s").stdin(Stdio::piped()).stderr(Stdio::null()),
-        )
+        Started::new(command.stdin(Stdio::piped()).stderr(Stdio::null()))
     };
     let holder = start("--wait 20s", "echo held; exec cat");
     assert_eq!(holder.line(), "held");
@@ -80,8 +78,7 @@ fn round(nodes: &Nodes, number: usize) {
         children.into_iter().chain([process]).for_each(|process| process.signal(Signal::KILL));
     }
     let succeeds = |args: &[&str]| {
-        let output =
-            nodes.quorlock(args.iter().copied()).env("QUORLOCK_TIME_LIMIT", "3s").output().unwrap();
+        let output = nodes.quorlock(args.iter().copied()).output().unwrap();
         assert!(output.status.success(), "{args:?}: {}", text(&output));
     };
     succeeds(&["run", "--once", "1", "soak-once", "--", "true"]);
@@ -90,6 +87,6 @@ fn round(nodes: &Nodes, number: usize) {
     let is_idle = || nodes.info("tracking_clients").iter().all(|clients| *clients == 0);
     until("all clients have disconnected", || is_idle().then_some(()));
     // Delete the lock of a killed run instead of waiting for it to expire.
-    nodes.send_to_first(5, &["DEL", &name]);
+    nodes.query(&["DEL", &name]);
     succeeds(&["status"]);
 }
