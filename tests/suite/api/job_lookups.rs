@@ -85,6 +85,7 @@ async fn a_lookup_that_fails_permanently_is_not_repeated() {
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_extended_or_acquired_again_after_a_pause_during_the_lookup() {
     for (seconds, acquisitions) in [(6, 1), (11, 2)] {
+        println!("seconds: {seconds:?}, acquisitions: {acquisitions:?}");
         let mut job = Job { pause: seconds * SECOND, ..Job::default() };
         let mut policy = Policy::for_cli(MINUTE, None);
         let claimed = claim(&job.memory.redlock(), &mut job, &mut policy).await;
@@ -116,6 +117,7 @@ async fn a_job_that_starts_during_a_short_outage_waits_for_the_nodes() {
 #[tokio::test(start_paused = true)]
 async fn g9_a_new_handle_finds_a_record_that_only_the_slowest_node_has() {
     for (near, far) in [(0, 20), (80, 90)] {
+        println!("near: {near:?}, far: {far:?}");
         let (nodes, _net, builder) = pipes(3);
         nodes.iter().for_each(|node| node.slow(near * MS));
         nodes[2].slow(far * MS);
@@ -188,6 +190,7 @@ async fn failing_lookups_are_repeated_only_under_a_usable_lock_and_throughout_an
         (Job { fault: Some(InMemory::go_down), ..failing() }, Some(Duration::ZERO), 5, 1),
         (Job { pause: 11 * SECOND, ..failing() }, None, 11, 2),
     ] {
+        println!("wait: {wait:?}, seconds: {seconds:?}, acquisitions: {acquisitions:?}");
         let mut policy = Policy::for_cli(5 * SECOND, wait);
         let start = Instant::now();
         assert!(claim(&job.memory.redlock(), &mut job, &mut policy).await.is_err());

@@ -164,6 +164,7 @@ async fn a_client_that_has_released_its_locks_does_not_prevent_its_own_bootstrap
 #[tokio::test(start_paused = true)]
 async fn g1_a_key_that_was_set_late_is_judged_by_the_tracked_record_without_another_check() {
     for (uptime, counts) in [(2 * MINUTE, true), (SECOND, false)] {
+        println!("uptime: {uptime:?}, counts: {counts:?}");
         let servers = Servers::new(3);
         let redlock = servers.client(OFF);
         redlock.connect().await.unwrap();

@@ -89,7 +89,11 @@ fn crypto_libraries(args: &[&str]) -> Vec<&'static str> {
 fn each_tls_feature_enables_only_its_own_provider() {
     for (feature, provider) in [("tls-insecure", "ring"), ("tls-aws-lc-rs-insecure", "aws-lc-rs")] {
         let args = ["--package=quorlock", "--edges=normal", "--features", feature];
-        assert_eq!(crypto_libraries(&args), [provider]);
+        assert_eq!(
+            crypto_libraries(&args),
+            [provider],
+            "feature: {feature:?}, provider: {provider:?}"
+        );
     }
 }
 

@@ -414,6 +414,7 @@ fn the_advice_for_a_url_names_settings_instead_of_rust_methods() {
         ("redis://:pass/word@a", "`password_file`", "`credentials`"),
         ("rediss://a?ssl_certfile=x", "`tls_key`", "`tls_identity`"),
     ] {
+        println!("url: {url:?}, setting: {setting:?}, method: {method:?}");
         let error = Host::new().with("QUORLOCK_NODES", url).error(&nodes(&[]));
         assert!(error.contains(setting) && !error.contains(method), "{error}");
     }

@@ -352,7 +352,11 @@ mod tests {
                 .into();
             let error = Error::NoQuorum { resources: "a".into(), needed: 2, total: 3, failures };
             let mut wait = QuarantineWait::new(JobKind::TryLock, Some(SECOND / 2), MINUTE);
-            assert_eq!(wait.pause_after(&error, now, now), pause);
+            assert_eq!(
+                wait.pause_after(&error, now, now),
+                pause,
+                "kind: {kind:?}, pause: {pause:?}"
+            );
         }
     }
 }

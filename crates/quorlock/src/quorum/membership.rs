@@ -373,6 +373,7 @@ mod tests {
             ("2\nx", "its membership record cannot be parsed: 2\\nx", "upgrade this client"),
             ("3 a 5 6 b", "its membership record cannot be parsed: 3 a 5 6 b", "upgrade"),
         ] {
+            println!("record: {record:?}");
             let mismatch = membership.mismatch(record, None);
             assert_eq!(mismatch.reason(), reason);
             assert!(mismatch.to_string().contains(advice), "{mismatch}");

@@ -41,6 +41,7 @@ fn the_suggested_node_names_keep_each_server_under_its_own_name() {
     output(&urls([&a, &b, &c]), "status");
     // At most one of these orders is sorted.
     for (servers, named_as) in [([&b, &c, &d], [&b, &c, &a]), ([&d, &c, &b], [&a, &c, &b])] {
+        println!("servers: {:?}", servers.map(|server| server.url()));
         let names = named_as.map(name).join(",");
         let message = output(&urls(servers), "status");
         assert!(message.contains(&format!("set `node_names` to `{names}`")), "{message}");

@@ -552,7 +552,11 @@ mod tests {
                 run.next.as_second()
             );
             node.plan(Verb::ReadRecord, [after(30, Reply::Found(Some(Arc::new(record))))]);
-            assert_eq!(instance.share_report(&(run.at..=run.at)).await.is_some(), is_shared);
+            assert_eq!(
+                instance.share_report(&(run.at..=run.at)).await.is_some(),
+                is_shared,
+                "max_hold: {max_hold:?}, is_shared: {is_shared:?}"
+            );
         }
     }
 

@@ -252,6 +252,7 @@ mod tests {
     #[test]
     fn a_report_is_kept_unless_it_is_damaged_or_in_the_future() {
         for (due, is_kept) in [("1801447200", true), ("1801450800", false), ("x", false)] {
+            println!("due: {due:?}, is_kept: {is_kept:?}");
             let noted = format!("{RECORD};reported={due}");
             let copies = [&noted, RECORD].map(|it| Arc::new(it.to_owned()));
             let newest = LatestRun::newest(&copies, now()).unwrap();

@@ -171,6 +171,7 @@ async fn wide_watch<'a>(caller: &'a Caller<'a>) -> Watch<'a> {
 #[tokio::test(start_paused = true)]
 async fn g10_a_refresh_keeps_the_entry_and_only_a_spread_queue_tolerates_close_calls() {
     for (spread, enqueues) in [(0, [2, 0, 0]), (100, [2, 2, 2])] {
+        println!("spread: {spread:?}, enqueues: {enqueues:?}");
         let call = Call::on(3);
         call.spread_for(spread);
         let caller = call.caller();
@@ -258,7 +259,11 @@ async fn g10_a_position_lasts_only_as_long_as_every_reply_and_the_entry() {
         call.nodes[2].plan(ENQUEUE, [after(0, Reply::Queued(QueueState { valid_ms, ..FRONT }))]);
         let caller = call.caller();
         let mut queued = Queued::new(&caller);
-        assert_eq!(timed(queued.entry.changed()).await.0, expected);
+        assert_eq!(
+            timed(queued.entry.changed()).await.0,
+            expected,
+            "valid_ms: {valid_ms:?}, spread: {spread:?}"
+        );
     }
 }
 

@@ -169,6 +169,7 @@ async fn runs_that_never_started_are_reported_by_one_deployment() {
     succeed(&mut job(&memory, "02:00")).await;
     for (now, since, runs) in [("02-02T03:10", "02-02T02:00", 1), ("02-04T12:00", "02-03T02:00", 2)]
     {
+        println!("now: {now:?}, since: {since:?}, runs: {runs:?}");
         memory.set_wall_clock(utc(now));
         let holder = memory.redlock().lock("a").await.unwrap();
         let mut new = job(&memory, "02:00");
@@ -192,7 +193,11 @@ async fn a_reported_run_is_reported_again_only_after_another_attempt() {
         for _ in 0..2 {
             fail(&mut job(&memory, MONTHLY).catch_up(100 * HOUR)).await;
             let [mut first, mut later] = [(); 2].map(|()| job(&memory, schedule).max_attempts(1));
-            assert_eq!(next_miss(&mut first).await.0, utc("02-01T02:00"));
+            assert_eq!(
+                next_miss(&mut first).await.0,
+                utc("02-01T02:00"),
+                "now: {now:?}, schedule: {schedule:?}"
+            );
             assert_quiet(&mut first).await;
             assert_quiet(&mut later).await;
         }

@@ -401,6 +401,7 @@ mod tests {
             ("@every 1h30m", None),
             ("@every", None),
         ] {
+            println!("text: {text:?}");
             let error = Expression::parse(text).unwrap_err();
             let suggested = error.split_once("so use \"").and_then(|it| it.1.split('"').next());
             assert_eq!(suggested, expected, "{error}");

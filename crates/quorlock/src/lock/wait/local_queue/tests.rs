@@ -156,7 +156,7 @@ fn at_most_64_calls_compete_for_slots_and_only_one_in_a_shared_queue() {
         let calls = [(); 70].map(|()| queues.join(QueueId(0), 70, Access::Exclusive, now, now));
         let competing =
             calls.iter().filter(|call| !matches!(call.refresh(now), Turn::Behind { .. }));
-        assert_eq!(competing.count(), expected);
+        assert_eq!(competing.count(), expected, "expected: {expected:?}");
     }
 }
 
