@@ -168,9 +168,9 @@ async fn flushing_the_script_cache_fails_no_operation() {
     eventually("every node has the key", async || holders(&cluster, "b").await == "11111").await;
     flush().await;
     guard.extend().await.unwrap();
-    cluster.node(0).wipe().await.unwrap();
     flush().await;
-    guard.extend().await.unwrap();
+    // This triggers a renewal and a repair. A concurrent `extend` would send their sources twice.
+    cluster.node(0).wipe().await.unwrap();
     eventually("the lost key is restored", async || holders(&cluster, "a").await == "11111").await;
     flush().await;
     assert!(guard.release().await.unwrap().deleted() >= 3);
