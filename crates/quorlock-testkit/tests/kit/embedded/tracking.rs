@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, Role};
+use quorlock_testkit::scaled;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use redis::{Value, cmd};
@@ -374,7 +375,8 @@ fn random_read(rng: &mut StdRng) -> Vec<&'static str> {
 async fn invalidations_for_random_commands_match_a_real_server() {
     let Some(server) = RealServer::start().await else { return };
     let mut pushes = 0;
-    for seed in 0..200 {
+    let seeds = scaled(50, 200);
+    for seed in 0..seeds {
         let protocols: &[u8] = if seed % 5 == 0 { &[3, 2] } else { &[3, 3] };
         let mut pair = Pair::new(&server, protocols).await;
         pair.transcript.push(format!("seed {seed}"));
@@ -399,7 +401,7 @@ async fn invalidations_for_random_commands_match_a_real_server() {
         }
         pushes += pair.pushes;
     }
-    assert!(pushes > 1000, "only {pushes} invalidation messages");
+    assert!(pushes as u64 > 5 * seeds, "only {pushes} invalidation messages");
 }
 
 /// Mirrors how the library tracks a membership record. The key is read, and is then modified,
