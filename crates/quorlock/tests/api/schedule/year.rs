@@ -55,6 +55,8 @@ struct Log {
     /// The due times of runs whose reports were being delayed when the schedule was moved. If such
     /// a run was never attempted, only the history reports it, which `InMemory` does not have.
     excused: Vec<Range<SystemTime>>,
+    /// The due times of runs that an outage or a lasting bug has kept from succeeding.
+    impossible: Vec<Range<SystemTime>>,
     seen: BTreeMap<&'static str, usize>,
     /// The assertions that have failed inside the work, where `run_until` catches them.
     violations: Vec<String>,
@@ -87,6 +89,9 @@ impl World {
         assert!(last_success < Some(due), "the run at {last_success:?} has already succeeded");
         self.log().attempted.insert(due);
 
+        if due < self.log().broken_until {
+            self.log().impossible.push(due..due + SECOND);
+        }
         if self.log().kills > 0 {
             self.log().kills -= 1;
             self.count("died");
@@ -160,7 +165,10 @@ impl World {
             Error::JobFailed { is_panic: true, .. } => "panicked",
             Error::JobFailed { .. } => "failed",
             Error::Lost { .. } => "lost",
-            Error::OtherTime { .. } => "obsolete",
+            Error::OtherTime { reason, .. } => {
+                self.log().note_obsolete(reason);
+                "obsolete"
+            }
             Error::NoQuorum { .. } => "no quorum",
             Error::WrongClock { .. } => "wrong clock",
             _ => panic!("unexpected error: {error}"),
@@ -218,6 +226,16 @@ async fn deploy(world: &Arc<World>, instances: &mut Vec<Instance>) {
 }
 
 impl Log {
+    /// Records the report of a run that is skipped because another schedule's later run has succeeded.
+    fn note_obsolete(&mut self, reason: &str) {
+        let Some(rest) = reason.strip_prefix("this schedule's run at ") else { return };
+        let (due, _) = rest.split_once(' ').expect("the reason continues");
+        let due: jiff::Timestamp = due.parse().expect("it is a time");
+        let due = SystemTime::UNIX_EPOCH + due.as_duration().unsigned_abs();
+        assert!(self.succeeded.last() >= Some(&due), "the run at {due:?} is not obsolete");
+        self.reports.push((due, due));
+    }
+
     /// Returns whether no run has been attempted that was due after the latest edit.
     fn has_new_schedule(&self) -> bool {
         self.edits.last().is_some_and(|edit| self.attempted.last() <= Some(&edit.end))
@@ -251,7 +269,9 @@ async fn disturb(world: &Arc<World>, instances: &mut Vec<Instance>) {
             let longest = if world.below(4) == 0 { 300 } else { 10 };
             sleep(world.below(longest) * MINUTE + SECOND).await;
             world.memory.come_back();
-            world.log().outage = start..world.memory.wall_clock();
+            let end = world.memory.wall_clock();
+            world.log().outage = start..end;
+            world.log().impossible.push(start..end - HOUR);
         }
         2 => {
             let clock = &instances[world.below(3) as usize].clock;
@@ -297,6 +317,7 @@ async fn every_run_succeeds_once_or_is_reported() {
         reports: Vec::new(),
         outage: start..start,
         excused: Vec::new(),
+        impossible: Vec::new(),
         seen: BTreeMap::new(),
     };
     let world = Arc::new(World { memory: memory_at("01-01T00:00"), log: Mutex::new(log) });
@@ -335,8 +356,11 @@ async fn every_run_succeeds_once_or_is_reported() {
     }
     println!("of {hours} runs, {} were missed, and {excused} of those excused", missed.len());
     println!("{:?}", log.seen);
-    // The injected faults make about 5% of the runs impossible, in clusters of up to five.
-    assert!(missed.len() < 12 + hours as usize / 14, "{} runs were missed", missed.len());
+    // Slow work and other holders block about 2.5% of the runs, in clusters of up to three.
+    let was_possible = |due: &&SystemTime| !log.impossible.iter().any(|runs| runs.contains(due));
+    let blocked = missed.iter().filter(was_possible).count();
+    println!("{blocked} of the missed runs were possible");
+    assert!(blocked < 12 + hours as usize / 25, "too many runs were missed");
     // The rarest outcomes need more than a month.
     let expected = if hours >= 365 * 24 { 16 } else { scaled(6, 12) };
     assert!(log.seen.len() >= expected, "too few outcomes have occurred: {:?}", log.seen);
