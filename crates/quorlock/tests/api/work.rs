@@ -47,6 +47,7 @@ async fn work_is_stored_once() -> Result<(), Error> {
     let guard = redlock.lock("guard").await?;
     let fenced = redlock.lock("fenced").fenced().await?;
     let reader = redlock.read("reader").await?;
+    let closure = large_closure(large_work);
     assert_stored_once!(
         guard.run(large_work()),
         fenced.run(large_work()),
@@ -64,8 +65,8 @@ async fn work_is_stored_once() -> Result<(), Error> {
         redlock.lock("a").fenced().run_job("1", large_closure(large_work)),
         redlock.lock("a").fenced().run_once("1", large_closure(large_work)),
         redlock.try_lock("a").fenced().run_job("1", large_closure(large_work)),
-        redlock.lead("a", |_| large_work()),
-        redlock.lead_with_state("a", async |_| large_work().await),
+        redlock.lead("a", large_closure(large_work)),
+        redlock.lead_with_state("a", async move |term| closure(term).await),
     );
     Ok(())
 }
