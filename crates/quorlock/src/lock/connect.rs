@@ -8,7 +8,6 @@
 //! If so many nodes are in quarantine that no client can acquire any lock, each quarantine may
 //! count from the start of its server instead. `how-it-works.md` lists the other conditions.
 
-use std::future::pending;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -28,14 +27,6 @@ pub(crate) const QUARANTINE_DECISION_TIME: Duration = Duration::from_millis(500)
 /// How long a handle that waives the quarantine delays its first lock to shorten it for others.
 const WAIVED_DECISION_TIME: Duration = Duration::from_millis(200);
 
-/// When a call with a wait timeout stops waiting for its handle's first connections.
-#[derive(Clone, Copy)]
-pub(crate) struct ConnectDeadline {
-    pub(crate) end: Instant,
-    /// The call waits beyond `end` until no node has replied for this long.
-    pub(crate) quiet_for: Duration,
-}
-
 /// Connects to every reachable node, and lifts the quarantine of nodes that provably have not
 /// forgotten any locks.
 pub(crate) async fn connect_all(client: &Client) -> Result<(), Error> {
@@ -45,32 +36,22 @@ pub(crate) async fn connect_all(client: &Client) -> Result<(), Error> {
 }
 
 /// Waits until `needed` nodes are connected and can grant locks, or until the first connection
-/// attempt has finished for every node. Returns `false` if too few nodes can grant locks by the
-/// `deadline`.
-pub(crate) async fn connect_until(
-    client: &Client,
-    needed: usize,
-    deadline: Option<ConnectDeadline>,
-) -> bool {
+/// attempt has finished for every node. Returns `false` if too few nodes can grant locks when `end`
+/// is reached.
+pub(crate) async fn connect_until(client: &Client, needed: usize, end: Option<Instant>) -> bool {
     if client.nodes.are_settled() {
         return true;
     }
     // Boxed because only the first few locks of a handle wait for connections.
-    Box::pin(connect_by(client, needed, deadline)).await
-}
-
-async fn connect_by(client: &Client, needed: usize, deadline: Option<ConnectDeadline>) -> bool {
-    let nodes = &client.nodes;
-    let started = nodes.clock.now();
-    let timeout = async {
-        let Some(ConnectDeadline { end, quiet_for }) = deadline else { return pending().await };
-        nodes.clock.sleep_until(end).await;
-        nodes.connecting_stalls(started, quiet_for).await;
+    let connect = Box::pin(connect_eligible(client, needed));
+    let Some(end) = end else {
+        connect.await;
+        return true;
     };
     tokio::select! {
         biased;
-        () = connect_eligible(client, needed) => true,
-        () = timeout => {
+        () = connect => true,
+        () = client.nodes.clock.sleep_until(end) => {
             // The time may have been spent on quarantines that only matter to other clients.
             client.statuses().iter().filter(|status| status.may_grant()).count() >= needed
         }

@@ -159,12 +159,13 @@ impl Nodes {
     pub(crate) async fn connect(&self, needed: usize) {
         if !self.are_settled() {
             let started = self.clock.now();
+            let quiet_since = || self.quiet_since(started);
             let unsettled = self.list.iter().filter(|node| !node.is_settled());
             let first_attempts = join_all(unsettled.map(|node| node.connected()));
             tokio::select! {
                 biased;
                 _ = self.enough_connect(self.all(), needed) => {}
-                () = self.connecting_stalls(started, INITIAL_CONNECT_TIMEOUT) => {}
+                () = sleep_until_quiet(&*self.clock, INITIAL_CONNECT_TIMEOUT, quiet_since) => {}
                 // Wait only for first connection attempts, not for reconnects. A node that does
                 // reconnect in time still counts toward `needed`.
                 _ = first_attempts => {}
@@ -178,11 +179,6 @@ impl Nodes {
             .iter()
             .filter_map(|node| node.first_attempt_heard_at())
             .fold(started, Instant::max)
-    }
-
-    /// Resolves when the initial connection attempts have been [quiet](Self::quiet_since) for `span`.
-    pub(crate) async fn connecting_stalls(&self, started: Instant, span: Duration) {
-        sleep_until_quiet(&*self.clock, span, || self.quiet_since(started)).await;
     }
 
     /// Waits until `needed` nodes from the set `of` are connected.

@@ -36,7 +36,7 @@ use crate::error::Error;
 use crate::holders::Holder;
 use crate::lock::algorithm::AcquireFailure;
 use crate::lock::client::Client;
-use crate::lock::connect::{ConnectDeadline, connect_until};
+use crate::lock::connect::connect_until;
 use crate::lock::guard::Guard;
 use crate::lock::hold::renewer::AutoRenew;
 use crate::lock::wait::priority::check_for_waiters;
@@ -51,8 +51,8 @@ use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
 
-/// The number of request timeouts that a new handle waits for each reply while it connects, however
-/// short the wait timeout. The first reply also needs the round trips of DNS, TCP and TLS.
+/// The number of request timeouts that a new handle gets to connect, however short the wait timeout.
+/// That is one for each round trip of the handshake.
 const HANDSHAKE_ROUND_TRIPS: u32 = 5;
 
 /// A lock request whose input has been validated.
@@ -189,8 +189,9 @@ async fn prepare_and_attempt(
 ) -> Result<Result<Guard, AcquireFailure>, Error> {
     let clock = &client.nodes.clock;
     let handshake = params.spec.time_limit.saturating_mul(HANDSHAKE_ROUND_TRIPS);
-    let deadline = limit.end().map(|end| ConnectDeadline { end, quiet_for: handshake });
-    if !connect_until(client, params.needed(client), deadline).await {
+    let earliest = saturating_add(limit.started(), handshake);
+    let end = limit.end().map(|end| end.max(earliest));
+    if !connect_until(client, params.needed(client), end).await {
         return Ok(attempt_unconnected(client, params).await);
     }
     let connected_at = clock.now();
