@@ -52,6 +52,8 @@ pub(crate) enum Sender {
     Job,
     /// The terminal. A process outside quorlock's container looks the same.
     Terminal,
+    /// systemd, which signals each process of a unit instead of a process group.
+    Systemd,
     /// Any other process, including one that has exited before it could be identified.
     Other,
 }
@@ -60,7 +62,7 @@ impl Delivery {
     /// Returns whether to repeat the signal for a command that has started its own process group,
     /// as `timeout` does. Without quorlock, that would be the group that the sender has signaled.
     pub(crate) fn is_for_own_group(self) -> bool {
-        self.is_to_group && self.sender != Sender::Job
+        self.is_to_group && !matches!(self.sender, Sender::Job | Sender::Systemd)
     }
 
     /// Returns whether a request may mean something else to the command. Many programs reload their

@@ -19,6 +19,7 @@ use crate::run::lock::Lock;
 use crate::run::shutdown::{Cause, CommandExit, OrphanPolicy, ShutdownState, Step};
 use crate::run::stopping::{Delivery, Relay, Sender, StopState};
 use crate::unix::close_stdin_and_stdout;
+use crate::unix::is_systemd;
 use crate::unix::signals::{
     Actions, Received, TERMINATION_SIGNALS, boot_time, child_events, is_ignored_by_caller,
 };
@@ -275,6 +276,7 @@ impl Watch<'_> {
         let signal = received.signal()?;
         let sender = match received.sender.try_into().ok().and_then(Pid::from_raw) {
             Some(pid) if self.children.contains(pid) => Sender::Job,
+            Some(pid) if is_systemd(pid) => Sender::Systemd,
             None if cfg!(linux) => Sender::Terminal,
             _ => Sender::Other,
         };

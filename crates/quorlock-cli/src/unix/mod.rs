@@ -74,6 +74,12 @@ pub(crate) fn prepare() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build().step("start the async runtime")
 }
 
+/// Returns whether `process` is the service manager of the system or of a user.
+pub(crate) fn is_systemd(process: rustix::process::Pid) -> bool {
+    let name = std::fs::read(format!("/proc/{}/comm", process.as_raw_pid()));
+    name.is_ok_and(|name| name == b"systemd\n")
+}
+
 /// Reaps exited children and discards their statuses. Returns `true` if no children remain.
 pub(crate) fn reap_all() -> bool {
     loop {

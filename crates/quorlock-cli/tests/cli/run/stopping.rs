@@ -138,6 +138,22 @@ fn a_worker_gets_one_signal_and_keeps_the_lock_below_any_parent() {
     }
 }
 
+/// systemd signals each process of a unit. The test leaves out the worker, to detect a duplicate.
+#[test]
+#[cfg(linux)]
+fn a_signal_from_systemd_is_not_repeated_for_a_command_with_its_own_group() {
+    let mut job = Job::start(Nodes::shared(), "stop-unit", "exec setsid WORKER");
+    let supervisor = job.run.process().child().id();
+    let script = format!("printf systemd >/proc/$$/comm; kill {supervisor}; echo sent; read line");
+    let (stdin, _keep_running) = pipe().unwrap();
+    let systemd = Started::new(Nodes::shared().shell(&script).stdin(stdin));
+    assert_eq!(systemd.line(), "sent");
+    job.stop(Stop::Launcher(Signal::INT));
+    job.wait_for("got INT");
+    job.finish();
+    assert_eq!(job.signals(), "INT");
+}
+
 #[test]
 fn a_shutdown_can_outlast_the_ttl_and_the_wait_is_explained_once() {
     let nodes = Nodes::shared();
