@@ -174,6 +174,7 @@ async fn a_lock_survives_an_outage_that_follows_a_slow_period() {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_stops_is_down_after_a_second_unless_it_has_just_been_slow() {
     for (healthy_for, expected) in [(2, 4), (5, 1)] {
+        println!("healthy_for: {healthy_for:?}");
         let fixture = Fixture::new(1);
         fixture.redlock.connect().await.unwrap();
         fixture.set_round_trip(2_000);
@@ -209,6 +210,7 @@ async fn a6_only_a_single_server_without_a_time_limit_gets_longer_attempts() {
     for (fixture, succeeds) in
         [(Fixture::new(1), true), (explicit, false), (Fixture::new(3), false)]
     {
+        println!("{} nodes, succeeds: {succeeds}", fixture.nodes.len());
         fixture.set_round_trip(1_000);
         assert_eq!(fixture.redlock.lock("a").await.is_ok(), succeeds);
         assert!(fixture.redlock.try_lock("b").await.is_err());

@@ -296,7 +296,11 @@ mod tests {
         ] {
             let command = Some(CommandExit::Exited(code));
             let state = ShutdownState { interrupted_by, command, ..state() };
-            assert_eq!(state.outcome(), Ok(expected));
+            assert_eq!(
+                state.outcome(),
+                Ok(expected),
+                "interrupted_by: {interrupted_by:?}, code: {code:?}"
+            );
         }
     }
 

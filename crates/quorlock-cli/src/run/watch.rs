@@ -18,12 +18,11 @@ use crate::run::listener::{Listener, SignalEvent};
 use crate::run::lock::Lock;
 use crate::run::shutdown::{Cause, CommandExit, OrphanPolicy, ShutdownState, Step};
 use crate::run::stopping::{Delivery, Relay, Sender, StopState};
-use crate::unix::close_stdin_and_stdout;
-use crate::unix::is_systemd;
 use crate::unix::signals::{
     Actions, Received, TERMINATION_SIGNALS, boot_time, child_events, is_ignored_by_caller,
 };
 use crate::unix::system::Alarm;
+use crate::unix::{close_stdin_and_stdout, is_systemd};
 
 /// How often to poll for orphaned processes. Only Linux notifies us when they exit.
 const ORPHAN_POLL: Duration = Duration::from_millis(20);

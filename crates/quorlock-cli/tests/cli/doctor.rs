@@ -68,6 +68,8 @@ impl Fixture {
     async fn doctor(&self, urls: &[String], settings: Settings, args: &[&str]) -> Output {
         let mut command = cli();
         command.env("QUORLOCK_NODES", urls.join(","));
+        // With the default timeout, a busy host would make healthy nodes look slow.
+        command.env("QUORLOCK_TIME_LIMIT", "3s");
         command.env("QUORLOCK_NODE_NAMES", NAMES.join(",")).envs(settings.iter().copied());
         command.arg("doctor").args(args);
         let run = tokio::task::spawn_blocking(move || command.output());
@@ -359,7 +361,8 @@ async fn a_cluster_a_wrong_clock_and_a_slow_server_are_found() {
     a.embedded().unwrap().set_mode(Mode::Cluster);
     b.embedded().unwrap().jump_clock(Duration::from_secs(5), ClockJump::Forward);
     c.embedded().unwrap().slow(Duration::from_millis(300));
-    let diagnosis = fixture.diagnose(&fixture.addresses(), &[]).await;
+    let diagnosis =
+        fixture.diagnose(&fixture.addresses(), &[("QUORLOCK_TIME_LIMIT", "500ms")]).await;
     // Like many managed services, embedded nodes do not support `CONFIG`.
     let expected = ["cluster", "slow", "clock", "one-host", "hidden"];
     assert_eq!((diagnosis.0, &*diagnosis.rules()), (1, &expected[..]), "{}", diagnosis.1);

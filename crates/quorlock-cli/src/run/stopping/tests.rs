@@ -205,6 +205,7 @@ fn a_group_signal_is_not_forwarded_regardless_of_arrival_order() {
 fn stop_and_continue_signals_cancel_each_other() {
     let signal = |signal: Signal| Received { number: signal.as_raw().cast_unsigned(), sender: 1 };
     for (first, second) in [(Signal::CONT, Signal::TSTP), (Signal::TTIN, Signal::CONT)] {
+        println!("first: {first:?}, second: {second:?}");
         let mut relay = Relay::default();
         relay.report(signal(first), ms(0));
         relay.report(signal(second), ms(1));
@@ -221,6 +222,10 @@ fn an_old_signal_or_one_from_another_sender_is_not_a_duplicate() {
         let mut relay = Relay::default();
         relay.observe(observed, ms(0));
         relay.report(TERM, now);
-        assert_eq!(relay.due(now + FORWARD_DELAY), Some(TERM));
+        assert_eq!(
+            relay.due(now + FORWARD_DELAY),
+            Some(TERM),
+            "observed: {observed:?}, now: {now:?}"
+        );
     }
 }

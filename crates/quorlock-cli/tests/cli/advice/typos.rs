@@ -67,6 +67,7 @@ fn a_usage_error_names_the_equivalent_and_nothing_misleading() {
 #[test]
 fn only_a_quoted_command_line_is_referred_to_the_shell() {
     for (command, has_hint) in [("echo hi", true), ("no-such-program", false)] {
+        println!("command: {command:?}, has_hint: {has_hint:?}");
         let output = Nodes::shared().run(["typo-shell", "--", command]).output().unwrap();
         assert_eq!((output.status.code(), text(&output).contains("sh -c")), (Some(127), has_hint));
     }
@@ -89,6 +90,7 @@ fn a_misplaced_quarantine_parameter_is_explained() {
         ("QUORLOCK_NODES", "redis://127.0.0.1:1?quarentine=off", "`quarantine`"),
         ("QUORLOCK_NODES", "redis://127.0.0.1:1?db=2?quarantine=off", "with `&`"),
     ] {
+        println!("variable: {variable:?}, value: {value:?}");
         let output = Nodes::shared().quorlock(["status"]).env(variable, value).output().unwrap();
         assert!(text(&output).contains(advice), "{output:?}");
     }

@@ -36,7 +36,11 @@ fn the_loss_message_lists_the_error_of_each_node() {
     let (nodes_without_key, _) = deleted.split_once(": the key is gone").unwrap();
     assert_eq!(nodes_without_key.matches("/0").count(), 3, "{deleted}");
     assert!(deleted.contains(". Failures: "), "{deleted}");
-    let frozen = loss_message(&nodes, "frozen", |_| nodes.freeze_only(&[0, 2, 4]));
+    let frozen = loss_message(&nodes, "frozen", |_| {
+        // A node that is frozen during its handshake would have another error.
+        until("every node has the key", || (nodes.keys("frozen") == 5).then_some(()));
+        nodes.freeze_only(&[0, 2, 4]);
+    });
     let (silent_nodes, _) = frozen.rsplit_once("no reply within the request timeout").unwrap();
     assert_eq!(silent_nodes.matches("/0").count(), 3, "{frozen}");
 }

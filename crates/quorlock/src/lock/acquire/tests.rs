@@ -109,6 +109,7 @@ async fn g8_only_a_local_quarantine_of_a_handle_without_urls_gets_other_advice()
     for (has_urls, failure, is_adapted) in
         [(true, local(), false), (false, local(), true), (false, Quarantined.into(), false)]
     {
+        println!("has_urls: {has_urls:?}, failure: {failure:?}, is_adapted: {is_adapted:?}");
         let (client, nodes) = client_with(1, Settings { has_urls, ..Settings::default() });
         quarantine(&nodes[0]);
         let error = acquire_error(&client, &writer(), no_quorum(failure), MS);
@@ -207,6 +208,7 @@ async fn a_retry_without_a_wait_timeout_gets_the_whole_request_timeout() {
 #[tokio::test(start_paused = true)]
 async fn g8_a_slow_node_may_confirm_a_foreign_key_but_not_beyond_the_wait_timeout() {
     for (wait, expected) in [(2_000, 810), (60, 60)] {
+        println!("wait: {wait:?}");
         let (client, nodes) = client(1);
         nodes[0].plan(Verb::Acquire, [DENIES]);
         let later = if wait > 60 { foreign_after(40) } else { foreign_after(0) };
@@ -259,7 +261,7 @@ async fn a_reader_repeats_a_joined_attempt_that_began_earlier_or_had_less_time()
             read(&client, false, now, first_ms),
             read(&client, false, now + delay, 50)
         );
-        assert_eq!(outcomes, (false, true));
+        assert_eq!(outcomes, (false, true), "first_ms: {first_ms:?}, delay: {delay:?}");
     }
 }
 
@@ -310,7 +312,11 @@ async fn a_winner_just_before_a_retry_ends_a_split_vote_but_does_not_hide_an_err
             nodes[0].plan(Verb::Undo, std::iter::repeat_n(FREE, polls).chain([occupied(), FREE]));
             let outcome = try_lock(&client, &writer()).await;
             if nodes[0].count(Verb::Acquire) > 1 {
-                assert_eq!((nodes[0].count(Verb::Acquire), outcome.is_err()), (2, is_error));
+                assert_eq!(
+                    (nodes[0].count(Verb::Acquire), outcome.is_err()),
+                    (2, is_error),
+                    "second: {second:?}, is_error: {is_error:?}"
+                );
                 continue 'cases;
             }
         }

@@ -112,7 +112,7 @@ async fn a_renewal_does_not_wait_for_a_data_check_that_it_does_not_need() {
             nodes.all(),
         ))
         .await;
-        assert_eq!((took, outcome.is_ok()), expected);
+        assert_eq!((took, outcome.is_ok()), expected, "expected: {expected:?}");
     }
 }
 

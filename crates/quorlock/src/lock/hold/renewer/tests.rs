@@ -580,6 +580,7 @@ async fn g8_a_renewal_that_is_still_waiting_for_replies_is_not_reported_as_unsen
 #[tokio::test(start_paused = true)]
 async fn g7_a_renewal_waits_for_a_new_connection_until_the_deadline_or_for_two_seconds() {
     for (ttl, expected) in [(1_000, 988), (9_000, 2_050)] {
+        println!("ttl: {ttl:?}");
         let (nodes, scripted) = nodes(1);
         let validity = Validity::new(ttl * MS, 0.01).unwrap();
         let held = held(&nodes, LockSpec { validity, ..spec() }, None).await;
@@ -625,6 +626,7 @@ async fn an_overdue_renewal_does_not_wait_for_a_node_that_needs_a_repair() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_renewal_has_the_nodes_reconnect_in_time_and_at_a_bounded_rate() {
     for (ttl, interval) in [(600 * MS, 10 * MS), (600_000 * MS, 1_000 * MS)] {
+        println!("ttl: {ttl:?}, interval: {interval:?}");
         let (nodes, scripted) = nodes(1);
         let validity = Validity::new(ttl, 0.01).unwrap();
         let held = held(&nodes, LockSpec { validity, ..spec() }, None).await;
