@@ -356,11 +356,11 @@ async fn every_run_succeeds_once_or_is_reported() {
     }
     println!("of {hours} runs, {} were missed, and {excused} of those excused", missed.len());
     println!("{:?}", log.seen);
-    // Slow work and other holders block about 2.5% of the runs, in clusters of up to three.
+    // Slow work and other holders block about 2% of the runs, in clusters of up to three.
     let was_possible = |due: &&SystemTime| !log.impossible.iter().any(|runs| runs.contains(due));
     let blocked = missed.iter().filter(was_possible).count();
     println!("{blocked} of the missed runs were possible");
-    assert!(blocked < 12 + hours as usize / 25, "too many runs were missed");
+    assert!(blocked < 12 + hours as usize / 30, "too many runs were missed");
     // The rarest outcomes need more than a month.
     let expected = if hours >= 365 * 24 { 16 } else { scaled(6, 12) };
     assert!(log.seen.len() >= expected, "too few outcomes have occurred: {:?}", log.seen);
