@@ -214,8 +214,8 @@ impl Cell {
         let connector = intercept(&net, members.on("CLUSTER NODES"));
         let builder = Redlock::builder(urls.iter().copied()).connector(connector);
         let events = Events::default();
-        let redlock = builder.observer(events.clone()).build().unwrap();
-        redlock.connect().await.unwrap();
+        let redlock = builder.observer(events.clone()).build().expect("the settings are valid");
+        redlock.connect().await.expect("the handle is open");
         sleep(2 * QUARANTINE).await;
         let waives_quarantine = urls[0].ends_with("off");
         let _old_relay = net.relay("endpoint");
