@@ -6,7 +6,7 @@ use std::time::Duration;
 /// Advice that is appended to errors about a TTL that is too long.
 const RENEWAL_HINT: &str = "Locks are renewed automatically, so long-running work does not need a long TTL, and a \
      higher `max_ttl` would lengthen the outage after every restart of the nodes. To limit how long \
-     a lock is held, set `max_hold` instead";
+     a lock is held, set `max_hold`. To let it survive longer outages, raise `ttl` up to `max_ttl`";
 
 /// An invalid setting, node URL or resource name. Nothing was sent to any node.
 ///
