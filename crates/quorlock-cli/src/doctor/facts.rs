@@ -243,6 +243,8 @@ pub(crate) struct ClockReading {
 
 /// How long to wait for a server to reply to one group of commands.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// An upper bound on the round trips of [`probe_with_keys`].
+const PROBE_ROUND_TRIPS: u32 = 20;
 /// The maximum number of round trips to measure.
 const MAX_ROUND_TRIPS: usize = 5;
 /// The time after which the measurement starts no more round trips.
@@ -270,9 +272,9 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
         try_join(redlock.connect(), cluster.builder().survey_groups()).await?;
     let record = format!("{MEMBERSHIP_KEY_PREFIX}{prefix}");
     let probe = |node| Probe { redlock, node, record: &record };
-    let probes = statuses
-        .iter()
-        .map(|(node, _)| timeout(PROBE_TIMEOUT, probe_with_keys(probe(node), &prefix)));
+    let limit = redlock.time_limit().saturating_mul(PROBE_ROUND_TRIPS).max(PROBE_TIMEOUT);
+    let probes =
+        statuses.iter().map(|(node, _)| timeout(limit, probe_with_keys(probe(node), &prefix)));
     let servers = join_all(probes).await;
     let nodes = statuses.iter().zip(cluster.access()).zip(servers).zip(surveys);
     let nodes = nodes.map(|((((name, node_status), access), server), survey)| {
@@ -280,7 +282,7 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
         let probed = match server {
             Ok(Ok(server)) => Ok(server),
             Ok(Err(error)) => Err(Fault::from(&error)),
-            Err(_) => Err(Fault::no_answer(format!("no reply within {PROBE_TIMEOUT:?}"))),
+            Err(_) => Err(Fault::no_answer(format!("no reply within {limit:?}"))),
         };
         // A node may have stopped responding since it was connected.
         if let Err(fault) = &probed

@@ -50,6 +50,14 @@ fn distant_nodes_can_be_inspected_with_a_longer_time_limit() {
     assert!(output.status.success(), "{}", text(&output));
 }
 
+#[test]
+fn doctor_does_not_mistake_distant_nodes_for_unreachable_ones() {
+    let nodes = Nodes::proxied();
+    nodes.set_round_trip(Duration::from_millis(700));
+    let output = nodes.quorlock(["doctor"]).env("QUORLOCK_TIME_LIMIT", "1400ms").output().unwrap();
+    assert!(matches!(output.status.code(), Some(0 | 1)), "{}", text(&output));
+}
+
 /// Starts `command` in its own process group, as a shell with job control does.
 fn as_job(command: &Command) -> Started {
     Started::new(with_default_signals(command).process_group(0))
