@@ -331,7 +331,9 @@ fn status_and_doctor_describe_each_node() {
 #[test]
 fn a_json_log_line_has_the_message_and_its_time() {
     let start = Timestamp::now();
-    let run = |line| quorlock(Nodes::shared(), line).output().unwrap();
+    // On shared nodes, the message could suggest the job of another test.
+    let nodes = Nodes::with(1, "");
+    let run = |line| quorlock(&nodes, line).output().unwrap();
     let plain = text(&run("history output-unknown"));
     let lines = parse_lines(&run("--log-format json history output-unknown").stderr);
     let message = plain.trim_end().strip_prefix("quorlock: ").unwrap();
