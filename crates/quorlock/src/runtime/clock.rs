@@ -25,6 +25,11 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     /// Returns the current time. It never goes backward, and it keeps advancing while the machine
     /// is suspended.
     fn now(&self) -> Instant;
+
+    /// Like [`now`](Self::now), but cheaper, because it may miss a suspension that has just ended.
+    fn approximate_now(&self) -> Instant {
+        self.now()
+    }
     /// Converts an instant from this clock to the standard library's clock, which does not include
     /// time spent suspended.
     fn on_std_clock(&self, instant: Instant) -> Instant {
@@ -59,12 +64,6 @@ pub(crate) struct SystemClock;
 const MIN_SLEEP_STEP: Duration = Duration::from_secs(1);
 
 impl SystemClock {
-    /// Like [`Clock::now`], but does not lock a mutex to check for a new suspension.
-    pub(crate) fn approximate_now(self) -> Instant {
-        let suspended = Duration::from_nanos(SUSPENDED.load(Ordering::Relaxed));
-        saturating_add(tokio_now(), suspended)
-    }
-
     /// Returns the time on a clock that all runtimes share, even if a test has paused theirs.
     #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]
     pub(crate) fn real_now(self) -> Instant {
@@ -83,6 +82,11 @@ impl SystemClock {
 impl Clock for SystemClock {
     fn now(&self) -> Instant {
         saturating_add(tokio_now(), suspended())
+    }
+
+    fn approximate_now(&self) -> Instant {
+        let suspended = Duration::from_nanos(SUSPENDED.load(Ordering::Relaxed));
+        saturating_add(tokio_now(), suspended)
     }
 
     fn on_std_clock(&self, instant: Instant) -> Instant {

@@ -46,6 +46,7 @@
 //!
 //! Comments in this file cite the numbered invariants in `redis_node/mod.rs`.
 
+use std::cell::LazyCell;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,6 +56,7 @@ use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::{Inbox, ReplyTo};
 use crate::quorum::retry::jittered;
 use crate::redis_node::core::eligibility::{Eligibility, Step};
+use crate::redis_node::core::health::HealthChange;
 use crate::redis_node::core::outbox::{EXPIRY_SLACK, MAX_IN_FLIGHT, ReleaseState};
 use crate::redis_node::core::session::{Origin, Session};
 use crate::redis_node::core::{Link, NodeCore, NodeState};
@@ -151,23 +153,27 @@ impl NodeCore {
         }
     }
 
-    /// Times these replies, and reports whether they show that the node has started or stopped failing.
-    fn observe_replies(&self, arrived: &[(InFlight, Outcome)]) {
-        let now = self.clock.now();
-        let mut state = lock(&self.state);
-        if !state.seems_usable() {
-            return;
-        }
+    /// Times these replies, and returns whether they show that the node has started or stopped failing.
+    fn update_health(
+        &self,
+        state: &mut NodeState,
+        arrived: &[(InFlight, Outcome)],
+    ) -> Vec<HealthChange> {
         let mut changes = Vec::new();
+        if !state.seems_usable() {
+            return changes;
+        }
+        let now = LazyCell::new(|| self.clock.approximate_now());
         for (sent, outcome) in arrived {
-            if let Outcome::Reply(reply) = outcome {
-                changes.extend(state.health.note_reply(sent.to.request(), reply, now));
+            let request = sent.to.request();
+            if let Outcome::Reply(reply) = outcome
+                && state.health.is_informative(reply)
+                && let Some(change) = state.health.note_reply(request, reply, *now)
+            {
+                changes.push(change);
             }
         }
-        drop(state);
-        for change in changes {
-            self.report_health(change);
-        }
+        changes
     }
 
     /// Queues the `pending` releases on a `session` that is new or was silent, ahead of any other
@@ -243,12 +249,15 @@ impl NodeCore {
                 (Outcome::TryNextForm, _) => {}
             }
         }
+        let changes = self.update_health(&mut state, arrived);
         drop(state);
         if has_release_reply {
             self.release_answered.notify_waiters();
         }
         self.report_dropped(dropped);
-        self.observe_replies(arrived);
+        for change in changes {
+            self.report_health(change);
+        }
         for (sent, outcome) in arrived.drain(..) {
             self.respond(origin, sent, outcome);
         }

@@ -70,6 +70,11 @@ impl Health {
         self.latest = Some(round_trip);
     }
 
+    /// Returns `false` for a reply that would change nothing, which saves reading the clock.
+    pub(super) fn is_informative(&self, reply: &Reply) -> bool {
+        self.problem.is_some() || !matches!(reply, Reply::Released { .. })
+    }
+
     pub(super) fn note_reply(
         &mut self,
         request: &NodeRequest,
