@@ -308,7 +308,9 @@ impl Worker {
     ) -> Option<T> {
         let (output, timing) = self.timed(cancel, future).await;
         let bound = match call {
-            "extend" | "resume" => self.allow_repeat(timing, bound, FAILOVER_TIMEOUT + bound),
+            "extend" | "downgrade" | "resume" => {
+                self.allow_repeat(timing, bound, FAILOVER_TIMEOUT + bound)
+            }
             _ => bound,
         };
         self.check_timing(call, timing, bound);
