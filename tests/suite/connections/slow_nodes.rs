@@ -456,3 +456,15 @@ async fn the_shortest_ttl_sets_the_pace_of_reconnecting() {
         assert!(survives(&short, 3_000 * MS).await, "phase {phase}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn g7_a_hang_up_without_a_reply_does_not_prolong_the_first_connection() {
+    let fixture = Fixture::new(1);
+    fixture.nodes[0].pause();
+    let hang_up = async {
+        sleep(1_500 * MS).await;
+        fixture.net.relay("node-0").reset();
+    };
+    let (statuses, ()) = tokio::join!(timeout(2_100 * MS, fixture.redlock.connect()), hang_up);
+    assert!(!statuses.unwrap().unwrap()[0].1.may_grant());
+}

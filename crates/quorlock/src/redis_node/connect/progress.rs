@@ -15,7 +15,7 @@ pub(crate) struct Progress {
     pub(super) started: Instant,
     pub(super) abort: Abort,
     route: Mutex<Option<Arc<Route>>>,
-    /// When a stream last opened or a reply last arrived. Opening is not a reply, because a frozen
+    /// When the first stream opened or a reply last arrived. Opening is not a reply, because a frozen
     /// server accepts connections too.
     heard_at: Mutex<Option<Instant>>,
     replied_at: Mutex<Option<Instant>>,
@@ -40,7 +40,8 @@ impl Progress {
     }
 
     pub(super) fn note_open(&self, now: Instant) {
-        *lock(&self.heard_at) = Some(now);
+        // A proxy without a server may hang up on each handshake, and accept the next one.
+        lock(&self.heard_at).get_or_insert(now);
     }
 
     /// Returns when the attempt last heard from the server.
