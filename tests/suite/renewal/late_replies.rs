@@ -48,8 +48,10 @@ async fn g6_a_client_stalled_past_its_deadline_while_extending_does_not_revive_t
     let guard = redlock.lock("invoice:42").without_auto_renew().await.unwrap();
     let extended = stalled(|| guard.extend()).await;
     assert!(matches!(extended, Err(Error::Lost { .. })), "{extended:?}");
-    assert!(!guard.is_valid() && guard.valid_until().is_none());
+    assert!(!guard.is_valid() && guard.valid_for().is_zero());
     assert_eq!(guard.lost().await, LostReason::Expired);
+    // Until a task has recorded the loss, this is the deadline that has passed.
+    assert!(guard.valid_until().is_none());
     drop(guard);
     assert_no_residue(&redlock, &cluster).await;
 }
