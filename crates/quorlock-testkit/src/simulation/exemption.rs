@@ -72,6 +72,8 @@ pub enum Exemption {
     /// A call reconnected and repeated its request, because a node had just replied as a former
     /// primary would.
     SuspectedFailover,
+    /// A call waited for a handle's first connection, whose timeout had restarted with each reply.
+    SlowHandshake,
 }
 
 impl Exemption {
@@ -93,6 +95,7 @@ impl Exemption {
         Self::LongQuarantine,
         Self::DenialExplained,
         Self::SuspectedFailover,
+        Self::SlowHandshake,
         Self::JobLostItsLock,
         Self::JobCanceled,
         Self::RecordsLost,
@@ -128,6 +131,7 @@ impl Exemption {
             Self::PermanentError => "G7: wait ended by a permanent error",
             Self::LongQuarantine => "G7: wait ended by a long quarantine",
             Self::DenialExplained => "G7: a reader asked why it was denied",
+            Self::SlowHandshake => "G7: waited for a slow first handshake",
             Self::SuspectedFailover => "G7: repeated after a suspected failover",
             Self::JobLostItsLock => "G9: no record before the lock was lost",
             Self::JobCanceled => "G9: no record before a cancellation",

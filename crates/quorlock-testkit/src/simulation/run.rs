@@ -209,6 +209,7 @@ impl Simulation {
             name,
             redlock: handle.clone(),
             process: self.processes[client].clone(),
+            routes: self.world.routes[client].clone(),
             record: self.record.clone(),
             counters: self.counters.clone(),
         }

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorlock::seam::Clock;
-use quorlock::{Error, Guard, NodeErrorKind, Redlock};
+use quorlock::{Error, Guard, NodeErrorKind, NodeStatus, Redlock};
 use tokio::time::{Instant, sleep};
 
 use super::exemption::Exemption;
@@ -16,10 +16,13 @@ use super::outcome::{Affected, Counters, Finding};
 use super::plan::{MAX_READERS, Plan};
 use super::process::Process;
 use super::record::Record;
+use super::route::Route;
 use crate::history::{Action, Event, Recorder};
 
 /// The longest time that the library waits for its initial connections before sending requests.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The round trips of a handshake, each of which restarts [`CONNECT_TIMEOUT`].
+const HANDSHAKE_ROUND_TRIPS: u32 = 3;
 /// How long a call waits for the connection to a new primary. Calls do that for as long after a
 /// failover was suspected.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,6 +39,8 @@ pub(super) struct Worker {
     pub(super) name: String,
     pub(super) redlock: Redlock,
     pub(super) process: Process,
+    /// The client's route to each node.
+    pub(super) routes: Vec<Route>,
     pub(super) record: Record,
     pub(super) counters: Counters,
     /// When the client's `Redlock` started connecting, not counting time in which the process was
@@ -99,6 +104,7 @@ impl Worker {
         begun.iter().for_each(|event| self.record.push(event.clone()));
         let limit = request_timeout(op.ttl);
         let connecting = self.connecting();
+        let unconnected = self.routes_of_first_attempts();
         // Confirming a fencing token on more nodes takes another round.
         let certifying = if op.fenced { limit } else { Duration::ZERO };
         // Clients that request the lock at the same time first resolve the split vote. A reader
@@ -124,6 +130,14 @@ impl Worker {
         if is_denied_reader && timing.took > bound + SLACK {
             self.counters.count_exemption(Exemption::DenialExplained);
             bound += limit * 3;
+        }
+        let has_replied = unconnected.iter().any(|route| route.relay().replies() > 0);
+        if has_replied && timing.took > bound + SLACK {
+            self.counters.count_exemption(Exemption::SlowHandshake);
+            bound += match op.call {
+                Call::TryLock => CONNECT_TIMEOUT * HANDSHAKE_ROUND_TRIPS,
+                Call::Lock(wait) => (limit * 5).saturating_sub(wait.max(connecting)),
+            };
         }
         let reconnecting = if matches!(op.call, Call::TryLock) { FAILOVER_TIMEOUT } else { limit };
         let bound = self.allow_repeat(timing, bound, reconnecting + limit + certifying);
@@ -229,6 +243,13 @@ impl Worker {
         if !by.is_zero() {
             self.report("held too long", &format!("the deadline exceeds max_hold by {by:?}"));
         }
+    }
+
+    /// Returns the routes to the nodes whose first connection attempt has not finished.
+    fn routes_of_first_attempts(&self) -> Vec<&Route> {
+        let all = self.routes.iter().zip(self.redlock.nodes());
+        let connecting = all.filter(|(_, (_, status))| matches!(status, NodeStatus::Connecting));
+        connecting.map(|(route, _)| route).collect()
     }
 
     /// Returns how much longer a call may wait for the initial connections.
