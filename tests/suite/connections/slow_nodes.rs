@@ -468,3 +468,29 @@ async fn g7_a_hang_up_without_a_reply_does_not_prolong_the_first_connection() {
     let (statuses, ()) = tokio::join!(timeout(2_100 * MS, fixture.redlock.connect()), hang_up);
     assert!(!statuses.unwrap().unwrap()[0].1.may_grant());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_call_acquires_a_lock_on_servers_that_reply_in_bursts() {
+    for pause in [800, 1_500] {
+        let fixture = Fixture::new(3);
+        fixture.set_round_trip(50);
+        let call = tokio::spawn(fixture.redlock.lock("a").into_future());
+        while !call.is_finished() {
+            fixture.freeze(pause * MS).await;
+            sleep(20 * MS).await;
+        }
+        assert!(call.await.unwrap().is_ok(), "{pause} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_very_late_reply_does_not_delay_the_next_call_on_a_single_server() {
+    let fixture = Fixture::new(1);
+    fixture.redlock.connect().await.unwrap();
+    let ((), tried) =
+        tokio::join!(biased; fixture.freeze(4_000 * MS), fixture.redlock.try_lock("a"));
+    tried.unwrap_err();
+    sleep(100 * MS).await;
+    fixture.set_round_trip(800);
+    assert!(timeout(900 * MS, fixture.redlock.lock("b")).await.unwrap().is_ok());
+}

@@ -31,13 +31,23 @@ pub(super) fn first_timeout(
     longest.min(limit.peek_left_without_quorum(now)).max(params.spec.time_limit)
 }
 
-/// Sends a probe if the latest replies were too late for an attempt with this `timeout`.
+/// Returns whether the latest replies were too late for an attempt with this `timeout`.
+pub(super) fn needs_probe(client: &Client, params: &LockParams, timeout: Duration) -> bool {
+    let spec = &params.spec;
+    // A single server's longest attempt is always made, because a probe would double its time.
+    if timeout > spec.time_limit && timeout >= client.nodes.timeout_when_slow(spec) {
+        return false;
+    }
+    client.nodes.are_slow(params.needed(client), timeout.max(spec.time_limit))
+}
+
+/// Sends a probe if an attempt with this `timeout` [needs one](needs_probe).
 pub(super) async fn probe_if_slow(
     client: &Client,
     params: &LockParams,
     timeout: Duration,
 ) -> Result<(), AcquireFailure> {
-    if !client.nodes.are_slow(params.needed(client), timeout.max(params.spec.time_limit)) {
+    if !needs_probe(client, params, timeout) {
         return Ok(());
     }
     Box::pin(probe(client, params, timeout)).await

@@ -9,7 +9,7 @@ use crate::lock::acquire::failure::{
     acquire_error, check_foreign_key, is_rejected, should_stop_retrying,
 };
 use crate::lock::acquire::last_try::last_try_or_error;
-use crate::lock::acquire::probe::{first_timeout, probe, probe_if_slow};
+use crate::lock::acquire::probe::{first_timeout, needs_probe, probe, probe_if_slow};
 use crate::lock::acquire::{LockParams, choose_slot, describe_call, finish_attempt, make_attempt};
 use crate::lock::algorithm::AcquireFailure;
 use crate::lock::client::Client;
@@ -27,6 +27,10 @@ use crate::runtime::clock::saturating_add;
 const FOREIGN_KEY_ATTEMPTS: u8 = 10;
 /// The pause between those attempts.
 const FOREIGN_KEY_PAUSE: Duration = Duration::from_millis(50);
+
+/// How many more attempts a call makes if one has timed out just after a prompt probe. The nodes
+/// then reply in bursts, and further probes would use up each burst.
+const BURST_ATTEMPTS: u8 = 3;
 
 /// The longest time between the attempts of a call while too few nodes are connected. An attempt
 /// notices if the reason has become permanent.
@@ -87,6 +91,8 @@ struct Call<'a> {
     failure: AcquireFailure,
     /// Whether that attempt timed out. Its late replies have yet to show that the nodes are slow.
     has_timed_out: bool,
+    /// How many of the [`BURST_ATTEMPTS`] remain.
+    burst_attempts: u8,
     /// Whether the call has missed a quorum since it was last denied.
     has_failed_before: bool,
     /// The number of attempts in a row that have found a key without an expiry.
@@ -118,6 +124,7 @@ impl<'a> Call<'a> {
             waiter: None,
             failure: AcquireFailure::UNKNOWN_HOLDER,
             has_timed_out: false,
+            burst_attempts: 0,
             has_failed_before: false,
             foreign_attempts: 0,
         };
@@ -235,12 +242,13 @@ impl<'a> Call<'a> {
         let Self { client, params, .. } = *self;
         let start = self.now();
         let timeout = self.next_timeout(start);
-        let probed = if self.has_timed_out && timeout <= params.spec.time_limit {
-            client.unless_closed(Box::pin(probe(client, params, timeout))).await?
-        } else {
-            client.unless_closed(probe_if_slow(client, params, timeout)).await?
-        };
-        if let Err(failure) = probed {
+        let would_time_out_again = self.has_timed_out && timeout <= params.spec.time_limit;
+        let is_slow = would_time_out_again || needs_probe(client, params, timeout);
+        let is_probed = is_slow && self.burst_attempts == 0;
+        if is_probed
+            && let Err(failure) =
+                client.unless_closed(Box::pin(probe(client, params, timeout))).await?
+        {
             self.note_failure(failure, start, timeout);
             return Ok(None);
         }
@@ -253,6 +261,10 @@ impl<'a> Call<'a> {
         match finish_attempt(client, params, timeout, attempt).await? {
             Ok(guard) => return Ok(Some(guard)),
             Err(failure) => self.note_failure(failure, start, timeout),
+        }
+        self.burst_attempts = self.burst_attempts.saturating_sub(1);
+        if is_probed && self.has_timed_out {
+            self.burst_attempts = BURST_ATTEMPTS;
         }
         Ok(None)
     }
