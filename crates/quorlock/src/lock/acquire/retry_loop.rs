@@ -216,9 +216,10 @@ impl<'a> Call<'a> {
             self.waiter = None;
         }
         self.has_failed_before = true;
-        // A timeout has already spaced the requests. The default delay would add several more round
-        // trips, which are long on a slow link.
-        if !(self.has_timed_out && timing.has_default_retry) {
+        // A longer attempt follows a timeout immediately, because the default delay would add several
+        // slow round trips. Other attempts need its jitter, or they could miss every burst of replies.
+        let is_lengthened = self.next_timeout(self.now()) > self.params.spec.time_limit;
+        if !(self.has_timed_out && is_lengthened && timing.has_default_retry) {
             self.sleep(timing.poll, timing).await?;
         }
         // A call that is still queued would delay each call behind it in turn.
