@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorlock::{Builder, Error, JobOutcome, Redlock};
-use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{Events, MAX_TTL, MINUTE, MS, pipes};
@@ -81,8 +81,8 @@ async fn g10_healthy_clients_keep_their_rate_beside_one_that_cannot_win() {
             sleep(task * 170 * MS).await;
             slow.count_holds(wait_for * MS).await
         }));
-        let (beside, _) = tokio::join!(biased; healthy_holds(), slow_tasks);
-        assert!(alone >= 27 && beside >= alone * 9 / 10, "{case}: {beside} of {alone} holds");
+        let (shared, _) = tokio::join!(biased; healthy_holds(), slow_tasks);
+        assert!(alone >= 27 && shared >= alone * 9 / 10, "{case}: {shared} of {alone} holds");
     }
 }
 
@@ -201,6 +201,74 @@ async fn a_call_keeps_waiting_if_its_prompt_nodes_show_that_the_lock_is_held() {
     slow.set_round_trips(&[2; 3]);
     drop(guard);
     assert!(matches!(timeout(2_000 * MS, call).await, Ok(Ok(Ok(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_notices_a_release_immediately_once_its_nodes_have_recovered() {
+    let (nodes, ..) = pipes(3);
+    let [holder, waiter] = [(); 2].map(|()| Host::new(&nodes));
+    let guard = holder.redlock.lock("a").await.unwrap();
+    waiter.become_slow(&[700; 3]).await;
+    nodes[0].crash_intact();
+    waiter.redlock.try_lock("b").await.unwrap_err();
+    sleep(1_000 * MS).await;
+    // The first reply denies the probe while the last node still counts as slow.
+    waiter.set_round_trips(&[2, 2, 10]);
+    let call = tokio::spawn(waiter.redlock.lock("a").into_future());
+    sleep(100 * MS).await;
+    drop(guard);
+    assert!(matches!(timeout(200 * MS, call).await, Ok(Ok(Ok(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_a_missing_permission_fails_the_call_even_after_a_successful_probe() {
+    let (nodes, ..) = pipes(3);
+    let host = Host::new(&nodes);
+    host.set_round_trips(&[700; 3]);
+    host.redlock.connect().await.unwrap();
+    host.set_round_trips(&[2; 3]);
+    for node in &nodes {
+        node.override_reply("set", Reply::Error("NOPERM no permission for 'set'".into()));
+    }
+    let call = timeout(1_000 * MS, host.redlock.lock("a").wait_for(MINUTE));
+    let error = call.await.expect("the call should not retry").unwrap_err();
+    assert!(error.to_string().contains("NOPERM"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_joins_its_handles_lock_without_a_probe() {
+    let (nodes, ..) = pipes(3);
+    let host = Host::new(&nodes);
+    host.set_round_trips(&[2, 2, 700]);
+    host.redlock.connect().await.unwrap();
+    sleep(5_000 * MS).await;
+    let _first = host.redlock.read("a").await.unwrap();
+    nodes[0].crash_intact();
+    sleep(10 * MS).await;
+    assert!(matches!(timeout(MS, host.redlock.read("a")).await, Ok(Ok(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_prompt_probe_allows_only_four_attempts_on_slow_nodes() {
+    let (nodes, ..) = pipes(3);
+    let host = Host::new(&nodes);
+    host.become_slow(&[700; 3]).await;
+    let call = tokio::spawn(host.redlock.lock("a").wait_for(MINUTE).into_future());
+    let attempts = || nodes[0].log().iter().filter(|it| it.starts_with("SET a ")).count();
+    sleep(3_000 * MS).await;
+    assert_eq!(attempts(), 1);
+
+    // The link is fast until the next probe has been answered.
+    let relay = host.net.relay("node-0");
+    let sent = relay.requests();
+    host.set_round_trips(&[400; 3]);
+    while relay.replies() <= sent {
+        sleep(MS).await;
+    }
+    host.set_round_trips(&[700; 3]);
+    sleep(10_000 * MS).await;
+    assert!(!call.is_finished());
+    assert_eq!(attempts(), 1 + 4);
 }
 
 #[tokio::test(start_paused = true)]

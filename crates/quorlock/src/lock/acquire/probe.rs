@@ -4,11 +4,13 @@
 //! arrives. While the nodes are slow (`quorum/slow.rs`), each attempt is therefore preceded by a
 //! *probe*, which only reads. If the probe times out, its failure takes the place of the attempt's.
 
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::lock::acquire::LockParams;
 use crate::lock::acquire::failure::on_failure;
+use crate::lock::acquire::shared_read::has_joinable_lock;
 use crate::lock::algorithm::AcquireFailure;
 use crate::lock::client::Client;
 use crate::lock::wait::timing::WaitLimit;
@@ -38,7 +40,11 @@ pub(super) fn needs_probe(client: &Client, params: &LockParams, timeout: Duratio
     if timeout > spec.time_limit && timeout >= client.nodes.timeout_when_slow(spec) {
         return false;
     }
-    client.nodes.are_slow(params.needed(client), timeout.max(spec.time_limit))
+    if !client.nodes.are_slow(params.needed(client), timeout.max(spec.time_limit)) {
+        return false;
+    }
+    // A reader that joins its handle's lock sends no request.
+    !has_joinable_lock(client, params, client.nodes.clock.now())
 }
 
 /// Sends a probe if an attempt with this `timeout` [needs one](needs_probe).
@@ -92,10 +98,18 @@ pub(super) async fn probe(
         _ => ballot.record(index, None),
     };
     replies.until(end, count).await;
+    let are_slow = || nodes.are_slow(needed, timeout);
+    if ballot.tally.verdict() == Verdict::Denied && are_slow() {
+        // Only the remaining replies can show that the other nodes have recovered too.
+        let until_recovered = |_, _| {
+            if are_slow() { ControlFlow::Continue(()) } else { ControlFlow::Break(Verdict::Denied) }
+        };
+        replies.until(end, until_recovered).await;
+    }
     let is_decided = ballot.tally.verdict() != Verdict::Pending;
     let failure = match ballot.close() {
         // An attempt would still occupy the slow nodes.
-        Verdict::Denied if nodes.are_slow(needed, timeout) => {
+        Verdict::Denied if are_slow() => {
             AcquireFailure::Denied { took: None, undo: None, by: denied_by }
         }
         Verdict::NoQuorum if !is_decided => AcquireFailure::NoQuorum(ballot.errors(nodes, end)),

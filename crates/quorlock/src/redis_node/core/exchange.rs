@@ -431,7 +431,10 @@ impl NodeState {
             }
             return;
         }
-        self.furthest_step = Step::Request;
+        // A probe gets one of these replies even without the permission to write.
+        if !matches!(reply, Reply::Missing | Reply::HeldByAnother) {
+            self.furthest_step = Step::Request;
+        }
         if let Some(urgency) = &mut self.urgency {
             // The node is at worst slow, until a later renewal suggests otherwise.
             urgency.critical_at = never(urgency.until);
