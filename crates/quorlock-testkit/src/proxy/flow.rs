@@ -1,13 +1,14 @@
 //! Forwards the bytes in one direction of a connection, subject to the current faults.
 
 use std::collections::VecDeque;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::wire::Wire;
+use super::wire::{Wire, lock};
 
 /// The number of buffered bytes at which reading stops. This is comparable to an operating system's
 /// socket buffers.
@@ -88,6 +89,15 @@ impl Conditions {
     }
 }
 
+/// What a relay has seen in one direction, on all of its connections.
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    /// The number of complete RESP frames, whether or not they were delivered.
+    pub(crate) frames: AtomicU64,
+    /// When data was last delivered.
+    pub(crate) delivered_at: Mutex<Option<Instant>>,
+}
+
 /// Forwards bytes until the source is closed and the queue is drained, counting complete frames
 /// along the way.
 ///
@@ -96,7 +106,7 @@ pub(crate) async fn forward(
     direction: Direction,
     [source, sink]: [&Wire; 2],
     mut conditions: watch::Receiver<Conditions>,
-    frames: &AtomicU64,
+    traffic: &Traffic,
     on_source_end: impl Fn(),
 ) {
     let (mut counter, mut queue) = (FrameCounter::default(), ChunkQueue::default());
@@ -106,14 +116,14 @@ pub(crate) async fn forward(
         tokio::select! {
             biased;
             changed = conditions.changed() => if changed.is_err() { return },
-            ended = queue.step(now.fate(direction), sink) => if ended { return },
+            ended = queue.step(now.fate(direction), sink, traffic) => if ended { return },
             read = source.read(&mut buf), if queue.has_room() => {
                 // Treat a reset as the end of the stream. Earlier data is still delivered.
                 let n = read.unwrap_or(0);
                 if n == 0 {
                     on_source_end();
                 }
-                frames.fetch_add(counter.feed(&buf[..n]), Ordering::Relaxed);
+                traffic.frames.fetch_add(counter.feed(&buf[..n]), Ordering::Relaxed);
                 queue.push(&buf[..n], now.delay);
             }
         }
@@ -148,7 +158,7 @@ impl ChunkQueue {
     /// Delivers, holds or drops the front chunk. Returns whether the stream has ended.
     ///
     /// This method is cancel safe: canceling it never loses or duplicates data.
-    async fn step(&mut self, fate: Fate, sink: &Wire) -> bool {
+    async fn step(&mut self, fate: Fate, sink: &Wire, traffic: &Traffic) -> bool {
         if fate == Fate::Hold {
             return std::future::pending().await;
         }
@@ -168,6 +178,9 @@ impl ChunkQueue {
         self.gap |= fate == Fate::Lose;
         let written = if self.gap { None } else { sink.write(chunk).await.ok() };
         self.gap |= written.is_none();
+        if written.is_some() {
+            *lock(&traffic.delivered_at) = Some(Instant::now());
+        }
         let consumed = written.unwrap_or(chunk.len());
         self.bytes -= consumed;
         chunk.drain(..consumed);

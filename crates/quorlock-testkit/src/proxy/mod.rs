@@ -27,10 +27,11 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 pub use self::flow::Direction;
 pub(crate) use self::flow::{Admission, Fate};
-use self::flow::{Conditions, forward};
+use self::flow::{Conditions, Traffic, forward};
 use self::wire::{Port, Stream, Tcp, Wire, lock};
 
 /// A TCP proxy for one node, listening on a loopback port.
@@ -94,8 +95,8 @@ struct Inner {
     conditions: Mutex<Conditions>,
     links: Mutex<BTreeMap<u64, Link>>,
     accepted: AtomicU64,
-    /// The number of complete RESP frames seen in each [`Direction`].
-    frames: [Arc<AtomicU64>; 2],
+    /// The traffic in each [`Direction`].
+    traffic: [Arc<Traffic>; 2],
 }
 
 /// One connection through the relay.
@@ -206,18 +207,23 @@ impl Relay {
     /// Returns the number of complete requests received from clients, whether or not they were
     /// delivered.
     pub fn requests(&self) -> u64 {
-        self.0.frames[Direction::Requests as usize].load(Ordering::Relaxed)
+        self.0.traffic[Direction::Requests as usize].frames.load(Ordering::Relaxed)
     }
 
     /// Returns the number of complete replies received from the node, whether or not they were
     /// delivered.
     pub fn replies(&self) -> u64 {
-        self.0.frames[Direction::Replies as usize].load(Ordering::Relaxed)
+        self.0.traffic[Direction::Replies as usize].frames.load(Ordering::Relaxed)
     }
 
     /// Returns the number of requests that the node has not replied to.
     pub fn unanswered(&self) -> u64 {
         self.requests().saturating_sub(self.replies())
+    }
+
+    /// Returns when data from the node last reached a client.
+    pub(crate) fn latest_reply(&self) -> Option<Instant> {
+        *lock(&self.0.traffic[Direction::Replies as usize].delivered_at)
     }
 
     pub(crate) fn conditions(&self) -> Conditions {
@@ -296,7 +302,7 @@ impl Relay {
         let link_task = LinkTask {
             endpoints: endpoints.clone(),
             conditions: seen,
-            frames: self.0.frames.clone(),
+            traffic: self.0.traffic.clone(),
         };
         let relay = Arc::downgrade(&self.0);
         let task = tokio::spawn(async move {
@@ -324,7 +330,7 @@ impl Drop for Link {
 struct LinkTask {
     endpoints: Endpoints,
     conditions: watch::Receiver<Conditions>,
-    frames: [Arc<AtomicU64>; 2],
+    traffic: [Arc<Traffic>; 2],
 }
 
 impl LinkTask {
@@ -355,7 +361,7 @@ impl LinkTask {
     }
 
     async fn forward(&self, direction: Direction, wires: [&Wire; 2], on_source_end: impl Fn()) {
-        let frames = &self.frames[direction as usize];
-        forward(direction, wires, self.conditions.clone(), frames, on_source_end).await;
+        let traffic = &self.traffic[direction as usize];
+        forward(direction, wires, self.conditions.clone(), traffic, on_source_end).await;
     }
 }

@@ -131,13 +131,14 @@ impl Worker {
             self.counters.count_exemption(Exemption::DenialExplained);
             bound += limit * 3;
         }
-        let has_replied = unconnected.iter().any(|route| route.relay().replies() > 0);
-        if has_replied && timing.took > bound + SLACK {
+        let prolonged = self.connecting_after_replies(&unconnected, inv).saturating_sub(connecting);
+        if !prolonged.is_zero() && timing.took > bound + SLACK {
             self.counters.count_exemption(Exemption::SlowHandshake);
-            bound += match op.call {
+            let longest = match op.call {
                 Call::TryLock => CONNECT_TIMEOUT * HANDSHAKE_ROUND_TRIPS,
                 Call::Lock(wait) => (limit * 5).saturating_sub(wait.max(connecting)),
             };
+            bound += prolonged.min(longest);
         }
         let reconnecting = if matches!(op.call, Call::TryLock) { FAILOVER_TIMEOUT } else { limit };
         let bound = self.allow_repeat(timing, bound, reconnecting + limit + certifying);
@@ -250,6 +251,16 @@ impl Worker {
         let all = self.routes.iter().zip(self.redlock.nodes());
         let connecting = all.filter(|(_, (_, status))| matches!(status, NodeStatus::Connecting));
         connecting.map(|(route, _)| route).collect()
+    }
+
+    /// Returns how long a call that began at `start` may wait for the connections on `routes`, whose
+    /// timeout restarts with each reply.
+    fn connecting_after_replies(&self, routes: &[&Route], start: Duration) -> Duration {
+        let replies = routes.iter().filter_map(|route| route.relay().latest_reply());
+        let Some(latest) = replies.max() else { return Duration::ZERO };
+        // A paused process reads a reply only when it resumes.
+        let read_by = self.record.offset(latest) + self.process.paused_for();
+        (read_by + CONNECT_TIMEOUT).saturating_sub(start)
     }
 
     /// Returns how much longer a call may wait for the initial connections.
