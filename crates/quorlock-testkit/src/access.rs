@@ -197,7 +197,7 @@ pub(crate) async fn query(url: &str, args: &[&str], limit: Duration) -> RedisRes
     query_and_keep(url, args, limit).await.map(|(reply, _)| reply)
 }
 
-/// Like [`query`], but also returns the connection, which has no timeout of its own.
+/// Like [`query`], but also returns the connection, on which later commands have no timeout.
 async fn query_and_keep(
     url: &str,
     args: &[&str],

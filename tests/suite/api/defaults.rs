@@ -1,4 +1,4 @@
-//! Tests handles that have no settings and no observer, unlike those of the shared fixtures.
+//! Tests handles that have no settings and no observer. The shared fixtures have both.
 //!
 //! `docs/internals/testing.md` lists how the fixtures differ.
 

@@ -162,7 +162,7 @@ async fn g8_every_guard_method_reports_the_same_reason_for_a_loss() {
     let wipe: Loss = |nodes| nodes[..3].iter().for_each(EmbeddedNode::wipe);
     let nothing: Loss = |_| ();
     for (loss, max_hold, expected, words) in [
-        (freeze, MINUTE, LostReason::Expired, "could not be renewed in time"),
+        (freeze, MINUTE, LostReason::Expired, "was not renewed in time"),
         (wipe, MINUTE, LostReason::MajorityGone, "no longer held on a majority of the nodes"),
         (nothing, TTL, LostReason::MaxHold, "reached its maximum hold time"),
     ] {

@@ -136,7 +136,8 @@ async fn g1_only_releases_reach_a_new_primary_during_the_pause_and_locks_are_ren
 
     sleep(PAUSE - 100 * MS).await;
     let renewals = || events.count(|event| matches!(event, Event::Extended { .. }));
-    assert!(kept.extend().await.is_err());
+    let error = kept.extend().await.unwrap_err().to_string();
+    assert!(error.contains("the previous primary may still grant locks"), "{error}");
     assert!(world.servers[1].log().iter().all(|command| !command.contains("invoice")));
     assert_eq!(renewals(), 0);
     sleep(100 * MS).await;

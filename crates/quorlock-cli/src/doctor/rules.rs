@@ -346,7 +346,8 @@ fn has_replicas(node: &Node, _: &Facts) -> Option<Problem> {
     let server =
         node.server.as_ref().filter(|_| !node.is_unusable() && !node.access.address.is_group())?;
     let why = "If the node's address follows a failover, locks stay exclusive as long as two servers \
-               never accept writes at once. A network partition or Sentinel can leave two primaries.";
+               never accept writes at the same time. A network partition or Sentinel can leave \
+               two primaries.";
     let fix = "keep the replicas; on a managed service, set `ttl` to outlast a failover\n\
                (\"One managed Redis\" in docs/deployment.md)\n\
                with Sentinel, use a `redis+sentinel://` URL\n\

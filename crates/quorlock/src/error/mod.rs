@@ -526,7 +526,7 @@ pub enum LostReason {
 impl fmt::Display for LostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Expired => "it could not be renewed in time",
+            Self::Expired => "it was not renewed in time",
             Self::MajorityGone => "it is no longer held on a majority of the nodes",
             Self::MaxHold => "it reached its maximum hold time (`max_hold`)",
             Self::Forked => "this process was forked from the process that holds it",

@@ -427,7 +427,7 @@ mod tests {
             begin("b"),
             "WARN quorlock: renewal failures ended resources=`a` failed=18".to_owned(),
             begin("a"),
-            "WARN quorlock: lost resources=`a` reason=it could not be renewed in time failed=3"
+            "WARN quorlock: lost resources=`a` reason=it was not renewed in time failed=3"
                 .to_owned(),
             "WARN quorlock: renewal failures ended resources=`b` failed=1".to_owned(),
         ];

@@ -156,7 +156,7 @@ impl Session {
             return Some(failure.clone());
         }
         if self.is_paused && !Pause::allows(request.verb) {
-            return Some(self.refusal_during_pause());
+            return Some(self.refusal_during_pause(request.verb));
         }
         if let Some(failure) = self.check.eligibility.refusal(request.verb) {
             return Some(failure);
@@ -192,9 +192,14 @@ impl Session {
     }
 
     #[cold]
-    fn refusal_during_pause(&self) -> Failure {
-        let refusal = self.check.eligibility.refusal(Verb::Acquire);
+    fn refusal_during_pause(&self, verb: Verb) -> Failure {
+        let eligibility = &self.check.eligibility;
         let reason = "the previous primary may still grant locks";
+        // A renewal waits only for the pause, and not for the quarantine that follows it.
+        if verb == Verb::Extend && eligibility.is_quarantined() {
+            return in_quarantine(reason, None);
+        }
+        let refusal = eligibility.refusal(Verb::Acquire);
         refusal.unwrap_or_else(|| in_quarantine(reason, None))
     }
 
