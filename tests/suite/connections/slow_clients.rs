@@ -193,6 +193,8 @@ async fn a_call_keeps_waiting_if_its_prompt_nodes_show_that_the_lock_is_held() {
     nodes[0].crash_intact();
     slow.redlock.try_lock("b").await.unwrap_err();
     sleep(1_000 * MS).await;
+    let impatient = timeout(100 * MS, slow.redlock.lock("a").wait_for(Duration::ZERO)).await;
+    assert!(matches!(impatient, Ok(Err(Error::Held { .. }))), "{impatient:?}");
     let error = slow.redlock.lock("a").wait_for(3_000 * MS).await.unwrap_err();
     assert!(matches!(error, Error::Held { .. }), "{error}");
     let call = tokio::spawn(slow.redlock.lock("a").into_future());

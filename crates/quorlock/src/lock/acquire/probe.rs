@@ -4,7 +4,6 @@
 //! arrives. While the nodes are slow (`quorum/slow.rs`), each attempt is therefore preceded by a
 //! *probe*, which only reads. If the probe times out, its failure takes the place of the attempt's.
 
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use crate::error::{Failure, NodeErrorKind};
@@ -98,18 +97,10 @@ pub(super) async fn probe(
         _ => ballot.record(index, None),
     };
     replies.until(end, count).await;
-    let are_slow = || nodes.are_slow(needed, timeout);
-    if ballot.tally.verdict() == Verdict::Denied && are_slow() {
-        // Only the remaining replies can show that the other nodes have recovered too.
-        let until_recovered = |_, _| {
-            if are_slow() { ControlFlow::Continue(()) } else { ControlFlow::Break(Verdict::Denied) }
-        };
-        replies.until(end, until_recovered).await;
-    }
     let is_decided = ballot.tally.verdict() != Verdict::Pending;
     let failure = match ballot.close() {
         // An attempt would still occupy the slow nodes.
-        Verdict::Denied if are_slow() => {
+        Verdict::Denied if nodes.are_slow(needed, timeout) => {
             AcquireFailure::Denied { took: None, undo: None, by: denied_by }
         }
         Verdict::NoQuorum if !is_decided => AcquireFailure::NoQuorum(ballot.errors(nodes, end)),

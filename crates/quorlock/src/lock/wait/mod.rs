@@ -39,7 +39,7 @@ mod writer_intent;
 
 use self::contender::{Contender, Wake};
 use self::local_queue::{Admit, LocalEntry, Turn};
-use self::timing::Timing;
+use self::timing::{Timing, node_timeout};
 use self::waiter_keys::Caller;
 
 /// A call that is waiting for a lock. Dropping it removes the call from the queues.
@@ -101,7 +101,7 @@ impl<'a> Waiter<'a> {
             if self.contender.is_none() && caller.nodes.are_too_slow_for(caller.spec) {
                 // Other clients would wait for a call that cannot use its turn, so this one polls.
                 if denied_by.is_some() {
-                    caller.sleep_until(Some(caller.after(timing.refresh))).await;
+                    pause_while_slow(caller, timing).await;
                 }
                 return None;
             }
@@ -118,6 +118,16 @@ impl<'a> Waiter<'a> {
                 return free;
             }
         }
+    }
+}
+
+/// Waits until the next probe is due. A probe can be denied before all nodes have replied, so this
+/// returns early if their replies show that they have recovered.
+async fn pause_while_slow(caller: &Caller<'_>, timing: &Timing) {
+    let end = caller.after(timing.refresh);
+    while caller.now() < end && caller.nodes.are_too_slow_for(caller.spec) {
+        let next_check = caller.after(node_timeout(caller.backoff_unit()));
+        caller.sleep_until(Some(next_check.min(end))).await;
     }
 }
 
