@@ -149,7 +149,7 @@ async fn a_majority_counts_only_if_it_grants_and_its_failures_are_reported_per_n
 /// Asserts that the reply in `row` did not make the client send a request to `fake` again.
 #[track_caller]
 fn assert_nothing_was_resent(row: &Row, fake: &FakeNode) {
-    if !row.keeps_connection() {
+    if row.may_break_connection() {
         return;
     }
     let name = row.name;

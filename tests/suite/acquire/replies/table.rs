@@ -43,13 +43,18 @@ impl Row {
         matches!(self.class, Unknown([NoAnswer | Disconnected]))
     }
 
+    /// Returns whether this reply can leave the connection unusable.
+    pub(crate) fn may_break_connection(&self) -> bool {
+        matches!(self.class, Unknown([NoAnswer | Disconnected] | [_, _, ..]))
+    }
+
     /// Returns whether the client must keep using the connection after this reply.
     ///
     /// The replies of a former primary are an exception. The node's host name may point to another
     /// server by then, so the client resolves the name again a second later.
     pub(crate) fn keeps_connection(&self) -> bool {
         !["readonly", "loading", "masterdown", "moved", "ask", "clusterdown"].contains(&self.name)
-            && !matches!(self.class, Unknown([NoAnswer | Disconnected] | [_, _, ..]))
+            && !self.may_break_connection()
     }
 }
 

@@ -73,7 +73,7 @@ fn the_reason_for_waiting_is_printed_on_a_terminal_but_not_under_cron() {
     let wait = |script: &str| {
         Screen::start(&["sh", "-c", script], |command| {
             let command = command.env("QUORLOCK", env!("CARGO_BIN_EXE_quorlock"));
-            command.env("QUORLOCK_NODES", nodes.urls())
+            command.envs(nodes.settings())
         })
     };
     for command in ["run deploy -- true", "hold deploy"] {
@@ -96,7 +96,7 @@ fn giving_up_on_a_held_lock_is_reported_only_on_a_terminal() {
     assert_eq!(holder.line(), "held");
     for option in ["--no-wait", "--wait=2s"] {
         let run = ["quorlock", "run", option, "gives-up", "--", "true"];
-        Screen::start(&run, |command| command.env("QUORLOCK_NODES", nodes.urls()))
+        Screen::start(&run, |command| command.envs(nodes.settings()))
             .wait_for("`gives-up`: skipped: another client holds the lock");
         let output = nodes.run([option, "gives-up", "--", "true"]).output().unwrap();
         assert_eq!((output.status.code(), text(&output).as_str()), (Some(75), ""), "{option}");
@@ -107,7 +107,7 @@ fn giving_up_on_a_held_lock_is_reported_only_on_a_terminal() {
 fn wait_for_group_is_explained_on_a_terminal_but_not_under_cron() {
     let nodes = Nodes::shared();
     let run = ["quorlock", "run", "--wait-for-group", "explained", "--", "sh", "-c", "sleep 60 &"];
-    let mut screen = Screen::start(&run, |command| command.env("QUORLOCK_NODES", nodes.urls()));
+    let mut screen = Screen::start(&run, |command| command.envs(nodes.settings()));
     let output = nodes.script("--wait-for-group unexplained", "sleep 4 &").output().unwrap();
     assert_eq!((output.status.code(), text(&output).as_str()), (Some(0), ""));
     screen.wait_for("quorlock still holds `explained` for process ");

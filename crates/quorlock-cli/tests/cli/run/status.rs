@@ -129,7 +129,7 @@ fn a_url_in_place_of_a_name_is_pointed_out_only_on_a_terminal() {
     let nodes = Nodes::shared();
     let url = format!("redis://{}", nodes.first_address());
     Screen::start(&[env!("CARGO_BIN_EXE_quorlock"), "status", &url], |command| {
-        command.env("QUORLOCK_NODES", nodes.urls())
+        command.envs(nodes.settings())
     })
     .wait_for("pass the URL with `--nodes`");
     let output = nodes.quorlock(["status", &url]).output().unwrap();

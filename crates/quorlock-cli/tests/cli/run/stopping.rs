@@ -177,6 +177,11 @@ fn end_shutdown(name: &str, options: &str, end_wait: impl FnOnce(&Job)) -> ExitS
     job.wait_for("waiting: ");
     assert!(job.is_working());
     let mut next = Started::new(&mut nodes.script(name, "echo acquired"));
+    let queue = format!("quorlock:queue:{name}:*");
+    until("the next client is waiting", || {
+        let no_keys = redis::Value::Array(Vec::new());
+        nodes.query(&["KEYS", &queue]).into_iter().find(|keys| *keys != no_keys)
+    });
     end_wait(&job);
     assert_eq!(next.line(), "acquired");
     assert!(!job.is_working());
@@ -192,7 +197,7 @@ fn a_repeated_request_ends_a_shutdown() {
 
 #[test]
 fn max_hold_ends_a_shutdown() {
-    assert_eq!(end_shutdown("stop-max-hold", "--max-hold 5s", |_| {}).code(), Some(124));
+    assert_eq!(end_shutdown("stop-max-hold", "--max-hold 10s", |_| {}).code(), Some(124));
 }
 
 #[test]
