@@ -108,7 +108,8 @@ fn a_worker_gets_one_signal_and_keeps_the_lock_below_any_parent() {
     // Each row has the signal that the worker gets for each of the stops.
     let mut parents = vec![
         ("WORKER & wait", ["TERM", "TERM", "TERM"]),
-        ("(WORKER; true) & wait", ["TERM", "TERM", "TERM"]),
+        // Without the trap, the worker would ignore SIGINT under dash, but not under bash.
+        ("(trap '' INT; WORKER; true) & wait", ["TERM", "TERM", "TERM"]),
         ("trap 'exit 1' INT TERM; WORKER & wait", ["TERM", "TERM", "TERM"]),
     ];
     if cfg!(linux) {
