@@ -34,10 +34,10 @@ describe_inputs() {
     library) checksums crates/quorlock{,-testkit}/{src,Cargo.toml} scripts/optimized "${build[@]}" ;;
     code) checksums . ':!*.md' ':!.ci' ':!.github' ':!tests/mutations' ;;
     mutations) describe_inputs code && checksums tests/mutations ;;
-    # Tests execute the manual's code blocks, and the changelog's headings name the releases.
+    # Tests execute the manual's code blocks.
     listings)
       describe_inputs code
-      files '*.md' | xargs -d '\n' sed -sn '/^ *```/,/^ *```/p; /^## [0-9a-f]\{7\}/p'
+      files '*.md' | xargs -d '\n' sed -sn '/^ *```/,/^ *```/p'
       ;;
     everything) checksums . ;;
     *) echo "no set of inputs is named \`$1\`" >&2 && return 1 ;;
