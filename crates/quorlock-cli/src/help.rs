@@ -138,15 +138,16 @@ const RUN_SIGNALS: [(&str, &str); 4] = [
     (
         "Requests",
         "SIGHUP, SIGINT, SIGQUIT and SIGTERM are requests to stop, unless the job sends them \
-         itself, or both quorlock's caller and the command ignore them. After a request, a run \
-         with --once or --schedule fails even if the command exits with status 0.",
+         itself, or both quorlock's caller and the command ignore them, as with SIGHUP under \
+         `nohup`. After a request, a run with --once or --schedule fails even if the command \
+         exits with status 0.",
     ),
     (
         "Orphans",
         "If a request ends the command, each process that has lost its parent gets one SIGTERM, \
          unless the request has already reached it. quorlock holds the lock until the last \
          process exits, however long that takes. After three seconds, it says what it is waiting \
-         for.",
+         for, and sends SIGTERM to the processes that have survived SIGHUP or SIGQUIT.",
     ),
     (
         "Deadlines",
@@ -220,8 +221,10 @@ const RUN_LIMITS: [(&str, &str); 11] = [
     ),
     (
         "kill -9",
-        "If `quorlock` and its `ql-keeper` process are killed at the same time, Linux kills the \
-         command, but not the processes that the command started.",
+        "Send SIGKILL only to `quorlock`. If its `ql-keeper` process is killed too, Linux kills \
+         the command, but the processes that the command started can keep running without the \
+         lock. Limit a job with --max-hold or `timeout --foreground -k`, because a plain \
+         `timeout -k` kills the whole process group.",
     ),
     (
         "Process state",

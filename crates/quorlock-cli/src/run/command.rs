@@ -12,6 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 use std::{env, io};
 
 use rustix::fs::{Access, access};
@@ -26,6 +27,8 @@ use crate::run::link::{receive_descriptors, send_setup, socket_pair};
 use crate::run::listener::Listener;
 use crate::run::lock::Lock;
 use crate::run::shutdown::CommandExit;
+use crate::run::stopping::REPORT_WINDOW;
+use crate::unix::signals::{Actions, boot_time};
 #[cfg(not(linux))]
 use crate::unix::system::Terminal;
 use crate::unix::system::{Tree, reexec};
@@ -53,8 +56,10 @@ pub(crate) struct Children {
     /// The connection to `ql-exec`, which waits on it for the setup message.
     socket: UnixStream,
     pub(crate) exit: Option<CommandExit>,
-    /// The orphans that the latest call of `reap` has seen. Their signals may still be unread.
-    reaped: Vec<Pid>,
+    /// The command's signal actions at the time of its exit.
+    last_actions: Actions,
+    /// The orphans that have recently been reaped, and when. Their signals may still be unread.
+    reaped: Vec<(Pid, Duration)>,
 }
 
 impl Children {
@@ -72,6 +77,7 @@ impl Children {
             terminal: Terminal::new(tree),
             socket,
             exit: None,
+            last_actions: Actions::default(),
             reaped: Vec::new(),
         })
     }
@@ -110,7 +116,13 @@ impl Children {
 
     /// Returns whether `pid` is known to be the command or one of its descendants.
     pub(crate) fn contains(&self, pid: Pid) -> bool {
-        pid == self.tree.command || self.reaped.contains(&pid) || self.tree.contains(pid)
+        let is_reaped = self.reaped.iter().any(|(orphan, _)| *orphan == pid);
+        pid == self.tree.command || is_reaped || self.tree.contains(pid)
+    }
+
+    /// Returns the signals that the command ignores or handles, or did when it exited.
+    pub(crate) fn command_actions(&self) -> Actions {
+        if self.exit.is_some() { self.last_actions } else { Actions::of(self.tree.command) }
     }
 
     /// Reaps all children that have exited, including daemons, and notifies `listener` if the
@@ -119,7 +131,9 @@ impl Children {
     /// Returns `true` if no processes remain. This is based on `wait`, not on a scan of `/proc`.
     pub(crate) fn reap(&mut self, listener: &mut Listener) -> bool {
         let options = WaitOptions::NOHANG | WaitOptions::UNTRACED | WaitOptions::CONTINUED;
-        self.reaped.clear();
+        let now = boot_time();
+        self.reaped.retain(|(_, at)| now < *at + REPORT_WINDOW);
+        self.last_actions = self.command_actions();
         loop {
             match wait(options) {
                 Ok(Some((pid, status))) if pid == self.tree.command => {
@@ -134,7 +148,7 @@ impl Children {
                         listener.stopped();
                     }
                 }
-                Ok(Some((pid, _))) => self.reaped.push(pid),
+                Ok(Some((pid, _))) => self.reaped.push((pid, now)),
                 Ok(None) => return false,
                 Err(_) => return !self.tree.has_orphans(),
             }

@@ -127,6 +127,7 @@ impl Launcher {
                         signals::stop();
                         self.supervisor.send(&Notice::Resumed);
                     }
+                    Some(Report::Exited) => self.report_pending_signals(),
                     Some(Report::Finished) => {
                         under_lock = None;
                         consequence = "after the command finished, so its exit status is unknown";
@@ -159,6 +160,13 @@ impl Launcher {
                 }
             }
         }
+    }
+
+    fn report_pending_signals(&mut self) {
+        while let Some(received) = self.signals.pending() {
+            self.supervisor.send(&Notice::Signal(received));
+        }
+        self.supervisor.send(&Notice::CaughtUp);
     }
 
     /// Returns the time at which the launcher kills any processes that are still running, or `None`

@@ -32,6 +32,8 @@ pub(crate) enum Notice {
     Signal(Received),
     /// The launcher has resumed after stopping for [`Report::Stopped`].
     Resumed,
+    /// The launcher has reported every signal that it received before [`Report::Exited`].
+    CaughtUp,
 }
 
 /// A message from the supervisor to the launcher.
@@ -42,6 +44,9 @@ pub(crate) enum Report {
     /// The command was stopped, for example by Ctrl-Z. The launcher must not stop before this
     /// message, because the shell takes back the terminal as soon as it does.
     Stopped,
+    /// The command has exited. The launcher reports its pending signals, and then sends
+    /// [`Notice::CaughtUp`].
+    Exited,
     /// Nothing is running under the lock anymore. Releasing it may still take some time.
     Finished,
     /// The final message.

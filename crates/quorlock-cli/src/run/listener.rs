@@ -92,6 +92,7 @@ impl Listener {
             | SignalEvent::Launcher(Some(Notice::Signal(received))) => {
                 self.is_suspended &= received.signal() != Some(Signal::CONT);
             }
+            SignalEvent::Launcher(Some(Notice::CaughtUp)) => {}
         }
         event
     }
@@ -137,6 +138,7 @@ impl Listener {
                 self.launcher_resumed();
                 return Ok(());
             }
+            SignalEvent::Launcher(Some(Notice::CaughtUp)) => return Ok(()),
             SignalEvent::Launcher(None) => return Err(Outcome::Killed(Signal::KILL.as_raw())),
         };
         match received.signal() {

@@ -1,10 +1,12 @@
 //! Decides what a signal means for the command and for the processes that it leaves behind.
 //!
 //! 1. **The command gets each signal once**, even if it has its own process group, or quorlock's
-//!    caller ignores the signal. See [`Relay`] and [`Delivery::is_for_own_group`].
+//!    caller ignores the signal. See [`Relay`] and [`Delivery::is_for_own_group`]. systemd's signal
+//!    is also repeated for the processes that have left its unit.
 //! 2. **If a request to stop ends the command, its orphans take its place.** Each gets one SIGTERM,
-//!    unless the request has already reached it. Their own children are left to them, and the lock
-//!    is renewed until the last process exits. See [`StopState::orphans_to_signal`].
+//!    unless the request has already reached it. SIGHUP and SIGQUIT do not count for an orphan that
+//!    survives them. Their own children are left to them, and the lock is renewed until the last
+//!    process exits. See [`StopState::orphans_to_signal`].
 //! 3. **quorlock sets a deadline only when it has to**, because any fixed one would cut short
 //!    somebody's shutdown. It has to after a crash, `kill 0` or a repeated request. See
 //!    [`StopState::orphan_policy`]. A lost lock, `--max-hold` and the launcher's death always set
@@ -25,14 +27,18 @@ use crate::unix::Orphan;
 use crate::unix::signals::{Received, TERMINATION_SIGNALS};
 
 /// How long quorlock waits for orphans before it names them. Until then, a repeated request does not
-/// count, because `timeout` and a hangup each deliver two signals.
+/// count, because `timeout` and a hangup each deliver two signals. An orphan that outlasts this time
+/// has survived its SIGHUP or SIGQUIT.
 const QUIET_WAIT: Duration = Duration::from_secs(3);
 /// How long the supervisor may take to read its own copy of a group signal.
 const READ_DELAY: Duration = Duration::from_millis(100);
 /// How long a signal from the launcher is held back, in case the supervisor receives it too.
 const FORWARD_DELAY: Duration = Duration::from_millis(20);
 /// How long the launcher may take to report a signal on a busy host.
-const REPORT_WINDOW: Duration = Duration::from_millis(500);
+pub(crate) const REPORT_WINDOW: Duration = Duration::from_millis(500);
+/// How long the command's exit waits for the launcher's last reports. The launcher normally replies
+/// at once, but cannot do so while it is stopped.
+const LAST_REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A signal for the command, and the circumstances in which it arrived.
 #[derive(Clone, Copy, Debug)]
@@ -65,13 +71,17 @@ impl Delivery {
         self.is_to_group && !matches!(self.sender, Sender::Job | Sender::Systemd)
     }
 
-    /// Returns whether a request may mean something else to the command. Many programs reload their
-    /// configuration on SIGHUP, and some print their threads on SIGQUIT.
+    /// Returns whether a request may mean something else to the command.
     fn is_ambiguous(self) -> bool {
         let is_for_whole_job = self.is_to_group || self.sender == Sender::Terminal;
-        matches!(self.signal, Signal::HUP | Signal::QUIT)
-            && (!is_for_whole_job || self.is_ignored_by_command)
+        has_other_meanings(self.signal) && (!is_for_whole_job || self.is_ignored_by_command)
     }
+}
+
+/// Returns whether a process may handle a request to stop and then keep running. Many programs reload
+/// their configuration on SIGHUP, and some print their threads on SIGQUIT.
+fn has_other_meanings(signal: Signal) -> bool {
+    matches!(signal, Signal::HUP | Signal::QUIT)
 }
 
 /// The requests to stop that a job has received, and the processes that they have reached.
@@ -152,7 +162,11 @@ impl StopState {
         &mut self,
         orphans: &[Pid],
         inspect: impl Fn(Pid) -> Orphan,
+        now: Duration,
     ) -> Vec<Pid> {
+        if self.quiet_until().is_some_and(|end| end <= now) {
+            self.keep_signals(|signal| !has_other_meanings(signal));
+        }
         // A new process may get the ID of an orphan that has exited.
         let current: HashSet<_> = orphans.iter().collect();
         self.asked.retain(|pid, _| current.contains(pid));
@@ -172,7 +186,7 @@ impl StopState {
 
     /// Returns when to name the orphans that are still running, unless that has been done.
     pub(crate) fn explain_at(&self) -> Option<Duration> {
-        self.waiting_since.filter(|_| !self.is_wait_explained).map(|since| since + QUIET_WAIT)
+        self.quiet_until().filter(|_| !self.is_wait_explained)
     }
 
     /// Returns `true` once, when it is time to name the orphans that are still running.
@@ -185,6 +199,17 @@ impl StopState {
     /// Returns whether the command has succeeded without being stopped.
     pub(crate) fn has_succeeded(&self) -> bool {
         self.exit == Some(CommandExit::Exited(0)) && !self.has_request_ended_command()
+    }
+
+    /// Returns when the [`QUIET_WAIT`] ends, if it has begun.
+    fn quiet_until(&self) -> Option<Duration> {
+        self.waiting_since.map(|since| since + QUIET_WAIT)
+    }
+
+    /// Forgets that any signal has reached the orphans, unless it `still_counts`.
+    fn keep_signals(&mut self, still_counts: impl Fn(Signal) -> bool) {
+        self.group_signals.retain(|(signal, _)| still_counts(*signal));
+        self.asked.retain(|_, signal| still_counts(*signal));
     }
 
     fn is_ignored(&self, delivery: Delivery) -> bool {
@@ -201,9 +226,7 @@ impl StopState {
         self.is_unambiguous |= !delivery.is_ambiguous();
         self.request = Some(delivery.signal);
         // A process may have survived a different request, such as a SIGHUP that it took for a reload.
-        let still_counts = |signal: Signal| signal == Signal::TERM || signal == delivery.signal;
-        self.group_signals.retain(|(signal, _)| still_counts(*signal));
-        self.asked.retain(|_, signal| still_counts(*signal));
+        self.keep_signals(|signal| signal == Signal::TERM || signal == delivery.signal);
         if !was_waiting && self.orphan_policy() == OrphanPolicy::Wait {
             self.waiting_since = Some(now);
             self.is_wait_explained = false;
@@ -241,15 +264,18 @@ impl StopState {
 /// Forwards only the signals that the command has not already received.
 ///
 /// A terminal, a shell or systemd often signals all processes together. On Linux, the supervisor is
-/// in the launcher's process group, so a signal that reaches both of them is assumed to have been
-/// sent to the whole group. It accounts for any number of equal reports, because `timeout` signals
-/// first the launcher and then the group, and the kernel would merge the two for the command.
+/// in the launcher's process group while the command runs, so a signal that reaches both of them is
+/// assumed to have been sent to the whole group. It accounts for any number of equal reports, because
+/// `timeout` signals first the launcher and then the group, and the kernel would merge the two for
+/// the command.
 #[derive(Debug, Default)]
 pub(crate) struct Relay {
     /// Signals that the supervisor has received recently, with their arrival times.
     observed: Vec<(Received, Duration)>,
     /// Signals that only the launcher has received so far, with the times to forward them.
     reported: Vec<(Received, Duration)>,
+    /// When to stop waiting for the signals that the launcher received before the command exited.
+    last_reports_due: Option<Duration>,
 }
 
 impl Relay {
@@ -266,6 +292,22 @@ impl Relay {
         if self.observed.iter().all(|(other, _)| *other != received) {
             self.reported.push((received, now + FORWARD_DELAY));
         }
+    }
+
+    /// Records that the command has exited, perhaps because of a signal that the launcher has
+    /// received too, but has not reported yet.
+    pub(crate) fn expect_last_reports(&mut self, now: Duration) {
+        self.last_reports_due = Some(now + LAST_REPORTS_TIMEOUT);
+    }
+
+    /// Records that the launcher has reported every signal from before the command's exit.
+    pub(crate) fn end_last_reports(&mut self) {
+        self.last_reports_due = None;
+    }
+
+    /// Returns until when to wait for the launcher's last reports, or `None` if that wait is over.
+    pub(crate) fn expects_reports_until(&self, now: Duration) -> Option<Duration> {
+        self.last_reports_due.filter(|due| now < *due)
     }
 
     /// Discards old observations, and the queued signals that `received` cancels. As in the kernel,

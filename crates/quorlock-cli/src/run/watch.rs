@@ -7,7 +7,7 @@ use std::{io, mem};
 
 use quorlock::LostReason;
 use quorlock::seam::cli::job::MIN_VALIDITY;
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Signal, setsid};
 use tokio::time::sleep;
 
 use crate::print::say;
@@ -19,7 +19,7 @@ use crate::run::lock::Lock;
 use crate::run::shutdown::{Cause, CommandExit, OrphanPolicy, ShutdownState, Step};
 use crate::run::stopping::{Delivery, Relay, Sender, StopState};
 use crate::unix::signals::{
-    Actions, Received, TERMINATION_SIGNALS, boot_time, child_events, is_ignored_by_caller,
+    Received, TERMINATION_SIGNALS, boot_time, child_events, is_ignored_by_caller,
 };
 use crate::unix::system::Alarm;
 use crate::unix::{close_stdin_and_stdout, is_systemd};
@@ -42,6 +42,8 @@ struct Watch<'a> {
     shutdown: ShutdownState,
     stop: StopState,
     relay: Relay,
+    /// Whether this process has left the job's process group, and no longer receives its signals.
+    has_left_group: bool,
     /// Whether Ctrl-Z has been repeated for the command's own group, and SIGCONT has not.
     is_own_group_suspended: bool,
     /// When the [`NESTED_REAP_DELAY`] ends.
@@ -83,6 +85,7 @@ pub(crate) async fn run(
         shutdown,
         stop: StopState::new(args.run.run_id().is_some()),
         relay: Relay::default(),
+        has_left_group: false,
         is_own_group_suspended: false,
         reap_at: None,
     };
@@ -117,12 +120,11 @@ impl Watch<'_> {
         if let Some(deadline) = self.lock.publish() {
             self.shutdown.extended(deadline);
         }
-        while let Some(received) = self.relay.due(boot_time()) {
-            self.forward(received);
-        }
+        self.forward_due(boot_time());
         if self.reap_at.take_if(|at| *at <= boot_time()).is_some() {
             self.reap_now();
         }
+        let accept_exit_at = self.accept_exit();
         self.shutdown.orphans = self.stop.orphan_policy();
         loop {
             match self.shutdown.step(boot_time()) {
@@ -137,6 +139,7 @@ impl Watch<'_> {
                         self.stop.explain_at(),
                         self.relay.next(),
                         self.reap_at,
+                        accept_exit_at,
                     ];
                     return times.into_iter().flatten().min();
                 }
@@ -154,16 +157,53 @@ impl Watch<'_> {
         }
     }
 
+    /// Lets the rules know that the command has exited, once they know every request that may have
+    /// caused that. Until then, returns when to stop waiting for the launcher.
+    fn accept_exit(&mut self) -> Option<Duration> {
+        let exit = self.children.exit.filter(|_| self.shutdown.command.is_none())?;
+        let now = boot_time();
+        let is_waiting = matches!(self.shutdown.step(now), Step::Wait(_));
+        let has_time = is_waiting && !self.shutdown.has_begun();
+        if has_time && let Some(until) = self.relay.expects_reports_until(now) {
+            return Some(until);
+        }
+        self.forward_due(Duration::MAX);
+        self.shutdown.command = Some(exit);
+        match exit {
+            CommandExit::Exited(code) if self.args.success_codes.contains(&code) => {
+                self.stop.command_exited(CommandExit::Exited(0), now);
+            }
+            exit => self.stop.command_exited(exit, now),
+        }
+        None
+    }
+
     /// Passes on a request to stop to the command's orphans. Returns when to look for new ones.
     fn signal_orphans(&mut self) -> Option<Duration> {
         if self.shutdown.orphans != OrphanPolicy::Wait || self.shutdown.has_begun() {
             return None;
         }
+        self.leave_group();
         let tree = self.children.tree;
-        for orphan in self.stop.orphans_to_signal(&tree.orphans(), |pid| tree.inspect(pid)) {
+        let inspect = |pid| tree.inspect(pid);
+        for orphan in self.stop.orphans_to_signal(&tree.orphans(), inspect, boot_time()) {
             tree.terminate_orphan(orphan);
         }
         Some(boot_time() + ADOPTION_POLL)
+    }
+
+    /// Moves this process out of the job's process group, where it is only on Linux.
+    ///
+    /// It then survives the SIGKILL that `timeout -k` or supervisord sends to that group, and can
+    /// terminate the orphans in other groups. Before version 1.9.13, sudo also discards the signals
+    /// that come from its own group.
+    ///
+    /// A new group in the same session would not do. The kernel would consider the caller's group
+    /// orphaned when the job exits, and send SIGHUP to a suspended process in it.
+    fn leave_group(&mut self) {
+        if cfg!(linux) && !self.has_left_group {
+            self.has_left_group = setsid().is_ok();
+        }
     }
 
     /// Names the processes that keep the lock although the command has exited.
@@ -218,6 +258,7 @@ impl Watch<'_> {
                     }
                 }
             }
+            SignalEvent::Launcher(Some(Notice::CaughtUp)) => self.relay.end_last_reports(),
             SignalEvent::Launcher(None) => self.shutdown.is_launcher_gone = true,
         }
     }
@@ -238,10 +279,25 @@ impl Watch<'_> {
                 self.reap_at.get_or_insert(now + NESTED_REAP_DELAY);
             }
         }
-        if delivery.is_for_own_group() {
-            self.children.tree.signal_own_group(delivery.signal);
-            self.follow_job_control(delivery.signal);
+        #[cfg(linux)]
+        if delivery.sender == Sender::Systemd {
+            self.children.tree.signal_outside_unit(delivery.signal);
         }
+        self.repeat_for_own_group(delivery);
+    }
+
+    /// Repeats a group signal for the process group that the command has started, if necessary.
+    fn repeat_for_own_group(&mut self, delivery: Delivery) {
+        if !delivery.is_for_own_group() {
+            return;
+        }
+        let signal = match delivery.signal {
+            // The kernel discards SIGTSTP for a group that has no parent in its own session.
+            Signal::TSTP if self.has_left_group => Signal::STOP,
+            signal => signal,
+        };
+        self.children.tree.signal_own_group(signal);
+        self.follow_job_control(delivery.signal);
     }
 
     /// Tracks Ctrl-Z and `fg`. Once the command has exited, the launcher stops with its orphans.
@@ -263,11 +319,22 @@ impl Watch<'_> {
         }
     }
 
+    /// Forwards the launcher's reports that are due at `time`.
+    fn forward_due(&mut self, time: Duration) {
+        while let Some(received) = self.relay.due(time) {
+            self.forward(received);
+        }
+    }
+
     /// Sends the command a signal that it has not received.
     fn forward(&mut self, received: Received) {
         let Some(delivery) = self.delivery(received, false) else { return };
         self.stop.record(delivery, boot_time());
         self.children.signal(delivery.signal);
+        if self.has_left_group {
+            // A group signal, such as Ctrl-Z, now looks like one for the launcher alone.
+            self.repeat_for_own_group(Delivery { is_to_group: true, ..delivery });
+        }
     }
 
     /// Looks up what the rules need to know about a signal.
@@ -279,19 +346,18 @@ impl Watch<'_> {
             None if cfg!(linux) => Sender::Terminal,
             _ => Sender::Other,
         };
-        let is_running = self.children.exit.is_none();
-        let command = self.children.tree.command;
+        let is_running = self.shutdown.command.is_none();
         Some(Delivery {
             signal,
             sender,
             is_to_group,
             is_ignored_by_caller: is_ignored_by_caller(signal),
-            is_ignored_by_command: is_running && Actions::of(command).ignores(signal),
+            is_ignored_by_command: is_running && self.children.command_actions().ignores(signal),
         })
     }
 
     fn reap(&mut self) {
-        // Neither the command nor a signal's sender can be inspected once it has been reaped.
+        // A signal's sender cannot be inspected once it has been reaped.
         self.observe_pending();
         if self.reap_at.is_none() {
             self.reap_now();
@@ -300,16 +366,13 @@ impl Watch<'_> {
 
     /// Reaps the processes that have exited, and returns whether none remain.
     fn reap_now(&mut self) -> bool {
+        let was_running = self.children.exit.is_none();
         self.shutdown.is_empty = self.children.reap(self.listener);
         // A group signal may have arrived in between, and made the command exit.
         self.observe_pending();
-        self.shutdown.command = self.children.exit;
-        match self.children.exit {
-            Some(CommandExit::Exited(code)) if self.args.success_codes.contains(&code) => {
-                self.stop.command_exited(CommandExit::Exited(0), boot_time());
-            }
-            Some(exit) => self.stop.command_exited(exit, boot_time()),
-            None => {}
+        if was_running && self.children.exit.is_some() {
+            self.listener.report(Report::Exited);
+            self.relay.expect_last_reports(boot_time());
         }
         self.shutdown.is_empty
     }

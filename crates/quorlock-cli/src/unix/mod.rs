@@ -31,7 +31,7 @@ const SUPERVISORS_VARIABLE: &str = "QUORLOCK_KEEPERS";
 /// What is known about a descendant of the command whose parent has exited.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Orphan {
-    /// Whether the signals for the supervisor's process group reach this process.
+    /// Whether the signals for the launcher's process group reach this process.
     pub(crate) gets_group_signals: bool,
     /// A time on the boot clock just after the process started, or zero if that is unknown.
     pub(crate) started_by: Duration,

@@ -118,10 +118,24 @@ fn an_orphan_gets_one_sigterm_unless_the_request_has_reached_it() {
         (vec![term, kill_0()], worker(), 0),
     ] {
         let mut state = after(false, &deliveries, Exited(1));
-        let first = state.orphans_to_signal(&[Pid::INIT], |_| orphan);
+        let first = state.orphans_to_signal(&[Pid::INIT], |_| orphan, NOW);
         // A process may begin to ignore the signal while it shuts down.
-        let second = state.orphans_to_signal(&[Pid::INIT], |_| ignores);
+        let second = state.orphans_to_signal(&[Pid::INIT], |_| ignores, NOW + QUIET_WAIT);
         assert_eq!((first.len(), second.len()), (expected, 0), "{deliveries:?}, {orphan:?}");
+    }
+}
+
+#[test]
+fn an_orphan_that_survives_sighup_or_sigquit_gets_one_sigterm() {
+    let later = NOW + QUIET_WAIT;
+    for (signal, expected) in
+        [(Signal::HUP, 1), (Signal::QUIT, 1), (Signal::INT, 0), (Signal::TERM, 0)]
+    {
+        let mut state = after(false, &[to_group(signal)], Killed(signal.as_raw()));
+        let counts = [NOW, later - ms(1), later, later + QUIET_WAIT]
+            .map(|now| state.orphans_to_signal(&[Pid::INIT], |_| worker(), now).len());
+        assert_eq!(counts, [0, 0, expected, 0], "{signal:?}");
+        assert_eq!(state.orphan_policy(), Wait, "{signal:?}");
     }
 }
 
@@ -129,7 +143,7 @@ fn an_orphan_gets_one_sigterm_unless_the_request_has_reached_it() {
 fn an_orphan_with_a_reused_id_gets_its_own_sigterm() {
     let mut state = after(false, &[to_launcher(Signal::TERM)], Killed(15));
     for orphans in [&[Pid::INIT][..], &[], &[Pid::INIT]] {
-        assert_eq!(state.orphans_to_signal(orphans, |_| worker()), orphans);
+        assert_eq!(state.orphans_to_signal(orphans, |_| worker(), NOW), orphans);
     }
 }
 
@@ -199,6 +213,17 @@ fn a_group_signal_is_not_forwarded_regardless_of_arrival_order() {
     relay.report(TERM, ms(1_000));
     relay.observe(TERM, ms(1_019));
     assert_eq!((relay.due(ms(9_000)), relay.next()), (None, None));
+}
+
+#[test]
+fn the_last_reports_are_expected_until_the_launcher_replies_or_times_out() {
+    let due = NOW + LAST_REPORTS_TIMEOUT;
+    let mut relay = Relay::default();
+    relay.expect_last_reports(NOW);
+    assert_eq!(relay.expects_reports_until(due - ms(1)), Some(due));
+    assert_eq!(relay.expects_reports_until(due), None);
+    relay.end_last_reports();
+    assert_eq!(relay.expects_reports_until(NOW), None);
 }
 
 #[test]

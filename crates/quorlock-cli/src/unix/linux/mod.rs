@@ -1,7 +1,7 @@
 //! Linux-specific process supervision for `quorlock run`.
 //!
-//! All processes stay in the caller's process group, so the terminal behaves as if the command had
-//! been started directly.
+//! While the command runs, all processes stay in the caller's process group, so the terminal behaves
+//! as if the command had been started directly.
 
 mod contact;
 mod tree;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, PidfdFlags, Signal, getpid, kill_process, kill_process_group, pidfd_open,
+    Pid, PidfdFlags, Signal, getpid, getppid, kill_process, kill_process_group, pidfd_open,
     pidfd_send_signal,
 };
 
@@ -48,6 +48,17 @@ impl Tree {
         }
     }
 
+    /// Signals the descendants that have left this process's systemd unit. `pam_systemd` moves a
+    /// process to another unit when it logs in, as `su` and `sudo -i` do.
+    pub(crate) fn signal_outside_unit(self, signal: Signal) {
+        let cgroups = |pid| read_proc(pid, "cgroup").unwrap_or_default();
+        let unit = cgroups(getpid());
+        for mut family in all_families() {
+            family.children.retain(|pid| !is_inside_unit(&cgroups(*pid), &unit));
+            family.send(&[signal]);
+        }
+    }
+
     /// Returns whether `pid` is a descendant of this process.
     pub(crate) fn contains(self, pid: Pid) -> bool {
         is_descendant(pid, getpid())
@@ -60,7 +71,8 @@ impl Tree {
 
     /// Reads the state of one of the [`orphans`](Self::orphans).
     pub(crate) fn inspect(self, orphan: Pid) -> Orphan {
-        let groups = [group(getpid()), Some(self.command.as_raw_pid())];
+        // Unlike this process, the launcher stays in the job's group.
+        let groups = [getppid().and_then(group), Some(self.command.as_raw_pid())];
         // The kernel rounds the start time down.
         let ticks = stat(orphan, StatField::StartTime).map_or(0, |ticks: u64| ticks + 1);
         Orphan {
@@ -94,13 +106,7 @@ impl Tree {
     pub(crate) fn terminate(self) -> usize {
         // Find them all before signaling any. Otherwise, a process whose parent exits during the
         // walk would be missed and get SIGKILL without a prior SIGTERM.
-        let mut families = vec![Family::of(getpid())];
-        let mut known = 0;
-        while known < families.len() {
-            let next = next_generation(&families[known..]);
-            known = families.len();
-            families.extend(next);
-        }
+        let families = all_families();
         families.iter().for_each(|family| drop(family.send(&TERMINATE)));
         families.iter().map(|family| family.children.len()).sum()
     }
@@ -144,6 +150,18 @@ impl Tree {
 struct Family {
     parent: Pid,
     children: Vec<Pid>,
+}
+
+/// Lists all descendants of this process.
+fn all_families() -> Vec<Family> {
+    let mut families = vec![Family::of(getpid())];
+    let mut known = 0;
+    while known < families.len() {
+        let next = next_generation(&families[known..]);
+        known = families.len();
+        families.extend(next);
+    }
+    families
 }
 
 /// Lists the children of every child in `families`.
@@ -194,6 +212,22 @@ impl Family {
         };
         pidfds.into_iter().filter(|(pid, _)| current.contains(pid)).filter_map(send).collect()
     }
+}
+
+/// Returns whether a process is known to be in a unit's cgroup, or in one below it. Both arguments are
+/// the contents of `/proc/PID/cgroup`.
+fn is_inside_unit(process: &str, unit: &str) -> bool {
+    match (systemd_cgroup(process), systemd_cgroup(unit)) {
+        (Some(process), Some(unit)) => process.starts_with(unit),
+        _ => false,
+    }
+}
+
+/// Returns the cgroup by which systemd tracks a process. With cgroup v1, systemd has a named hierarchy.
+fn systemd_cgroup(cgroups: &str) -> Option<&Path> {
+    let named = cgroups.lines().find_map(|line| Some(line.split_once(":name=systemd:")?.1));
+    let unified = cgroups.lines().find_map(|line| line.strip_prefix("0::"));
+    named.or(unified).map(Path::new)
 }
 
 fn is_descendant(pid: Pid, ancestor: Pid) -> bool {
@@ -275,8 +309,6 @@ fn read_proc(pid: Pid, file: &str) -> Option<String> {
 mod tests {
     use std::process::Command;
 
-    use rustix::process::getppid;
-
     use super::*;
 
     #[test]
@@ -288,6 +320,22 @@ mod tests {
         assert!(is_descendant(pid, getpid()));
         child.kill().unwrap();
         child.wait().unwrap();
+    }
+
+    #[test]
+    fn a_unit_includes_the_cgroups_below_its_own() {
+        for (process, unit, expected) in [
+            ("0::/a.service\n", "0::/a.service\n", true),
+            ("0::/a.service/worker\n", "0::/a.service\n", true),
+            ("0::/a.service2\n", "0::/a.service\n", false),
+            ("0::/user.slice/session-1.scope\n", "0::/a.service\n", false),
+            ("2:cpu:/b\n1:name=systemd:/a\n", "2:cpu:/\n1:name=systemd:/a\n", true),
+            ("1:name=systemd:/b\n0::/\n", "1:name=systemd:/a\n0::/\n", false),
+            ("", "0::/a.service\n", false),
+            ("", "", false),
+        ] {
+            assert_eq!(is_inside_unit(process, unit), expected, "{process:?} in {unit:?}");
+        }
     }
 
     #[test]

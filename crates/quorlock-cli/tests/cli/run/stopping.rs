@@ -139,20 +139,173 @@ fn a_worker_gets_one_signal_and_keeps_the_lock_below_any_parent() {
     }
 }
 
+/// Sends SIGTERM to the job's supervisor, from a process that has the name of systemd. That process
+/// runs until the returned values are dropped.
+#[cfg(linux)]
+fn signal_as_systemd(job: &Job) -> (Started, PipeWriter) {
+    let supervisor = job.run.process().child().id();
+    let script = format!("printf systemd >/proc/$$/comm; kill {supervisor}; echo sent; read line");
+    let (stdin, keep_running) = pipe().unwrap();
+    let systemd = Started::new(Nodes::shared().shell(&script).stdin(stdin));
+    assert_eq!(systemd.line(), "sent");
+    (systemd, keep_running)
+}
+
 /// systemd signals each process of a unit. The test leaves out the worker, to detect a duplicate.
 #[test]
 #[cfg(linux)]
 fn a_signal_from_systemd_is_not_repeated_for_a_command_with_its_own_group() {
     let mut job = Job::start(Nodes::shared(), "stop-unit", "exec setsid WORKER");
-    let supervisor = job.run.process().child().id();
-    let script = format!("printf systemd >/proc/$$/comm; kill {supervisor}; echo sent; read line");
-    let (stdin, _keep_running) = pipe().unwrap();
-    let systemd = Started::new(Nodes::shared().shell(&script).stdin(stdin));
-    assert_eq!(systemd.line(), "sent");
+    let _systemd = signal_as_systemd(&job);
     job.stop(Stop::Launcher(Signal::INT));
     job.wait_for("got INT");
     job.finish();
     assert_eq!(job.signals(), "INT");
+}
+
+/// The test moves the job's processes between its own cgroups, as `pam_systemd` does for `su`.
+#[test]
+#[cfg(linux)]
+fn a_signal_from_systemd_is_repeated_only_outside_its_unit() {
+    let hierarchy =
+        "$(findmnt -rno TARGET -t cgroup -O name=systemd || findmnt -rno TARGET -t cgroup2)";
+    let ours = "$(sed -n 's/.*:name=systemd://p; s/^0:://p' /proc/self/cgroup | head -n 1)";
+    let root = format!("{hierarchy}{ours}/quorlock-test-{}", std::process::id());
+    if !is_supported(&format!("mkdir {root} && rmdir {root}")) {
+        return;
+    }
+    let run = |script: String| assert!(Nodes::shared().shell(&script).status().unwrap().success());
+    let _cleanup = RunOnDrop(format!("find {root} -depth -type d -delete"));
+    run(format!("mkdir -p {root}/unit/below {root}/session"));
+    for (cgroup, expected) in [("unit/below", "INT"), ("session", "TERM INT")] {
+        let mut job = Job::start(Nodes::shared(), "stop-su", "exec WORKER");
+        run(format!("echo {} >{root}/unit/cgroup.procs", job.run.process().child().id()));
+        run(format!("echo {} >{root}/{cgroup}/cgroup.procs", job.worker));
+        let _systemd = signal_as_systemd(&job);
+        if cgroup == "session" {
+            job.wait_for("got TERM");
+        }
+        job.stop(Stop::Launcher(Signal::INT));
+        job.wait_for("got INT");
+        job.finish();
+        assert_eq!(job.signals(), expected, "{cgroup}");
+    }
+}
+
+/// A script that is repeated until it succeeds, when this value is dropped.
+#[cfg(linux)]
+struct RunOnDrop(String);
+
+#[cfg(linux)]
+impl Drop for RunOnDrop {
+    fn drop(&mut self) {
+        let has_succeeded = || Nodes::shared().shell(&self.0).output().unwrap().status.success();
+        crate::support::try_until(|| has_succeeded().then_some(()));
+    }
+}
+
+#[test]
+#[cfg(linux)]
+fn a_worker_that_survives_a_hangup_gets_one_sigterm() {
+    let mut job = Job::start(Nodes::shared(), "stop-hangup", SCRIPT);
+    job.stop(Stop::Group(Signal::HUP));
+    job.wait_for("got TERM");
+    assert_eq!(Nodes::shared().keys("stop-hangup"), 5);
+    assert_eq!(job.finish().signal(), Some(Signal::HUP.as_raw()));
+    assert_eq!(job.signals(), "HUP TERM");
+}
+
+/// The launcher is stopped at first, so that it reports its signal only after the command has exited.
+#[test]
+#[cfg(linux)]
+fn a_request_that_misses_the_supervisor_still_interrupts_the_run() {
+    let script = "trap 'kill $!; exit 0' TERM; WORKER & wait";
+    for is_launcher_late in [false, true] {
+        let options = format!("--once {is_launcher_late} stop-two-pids");
+        let mut job = Job::start(Nodes::shared(), &options, script);
+        let launcher = job.run.process();
+        let command = launcher.child().child();
+        if is_launcher_late {
+            launcher.signal(Signal::STOP);
+            until("the launcher has stopped", || launcher.is_stopped().then_some(()));
+        }
+        launcher.signal(Signal::TERM);
+        command.signal(Signal::TERM);
+        until("the command has exited", || (!command.is_running()).then_some(()));
+        launcher.signal(Signal::CONT);
+        assert_eq!(job.finish().signal(), Some(Signal::TERM.as_raw()), "{is_launcher_late}");
+    }
+}
+
+/// Linux does not announce an adoption, and with this TTL, no renewal wakes the supervisor for 20 s.
+#[test]
+#[cfg(linux)]
+fn a_process_that_is_orphaned_during_the_wait_promptly_gets_its_sigterm() {
+    if !is_supported("env --default-signal true") {
+        return;
+    }
+    let script = "(trap '' TERM; (env --default-signal WORKER; true) & read line <&3) & wait";
+    let mut job = Job::start(Nodes::shared(), "--ttl 60s stop-adopted", script);
+    job.stop(Stop::Launcher(Signal::TERM));
+    job.wait_for("waiting: ");
+    let orphan = job.run.process().child().child();
+    orphan.child().signal(Signal::KILL);
+    let adopted_at = std::time::Instant::now();
+    job.wait_for("got TERM");
+    assert!(adopted_at.elapsed() < Duration::from_secs(8), "{:?}", adopted_at.elapsed());
+    job.finish();
+}
+
+/// This is what `timeout -k` and supervisord's `stopasgroup` do.
+#[test]
+#[cfg(linux)]
+fn a_worker_in_another_group_does_not_outlive_the_lock_if_the_jobs_group_is_killed() {
+    let nodes = Nodes::shared();
+    let mut job = Job::start(nodes, "--ttl 5s stop-group-kill", "setsid WORKER; true");
+    job.stop(Stop::Group(Signal::TERM));
+    job.wait_for("got TERM");
+    job.stop(Stop::Group(Signal::KILL));
+    assert!(nodes.script("stop-group-kill", "true").status().unwrap().success());
+    assert!(!job.is_working());
+}
+
+/// The caller leads its own session, as it does under cron or systemd.
+#[test]
+#[cfg(linux)]
+fn stopping_a_job_leaves_a_suspended_process_of_its_caller_alone() {
+    let caller = "trap : HUP; sleep 300 & neighbor=$!; kill -STOP $neighbor
+        quorlock run stop-neighbor -- sh -c 'sleep 300 & echo ready; wait' &
+        read line; kill $!; wait $! 2>/dev/null; sleep 0.2
+        grep State /proc/$neighbor/status; kill -KILL $neighbor";
+    let (stdin, keep_running) = pipe().unwrap();
+    let mut command = Nodes::shared().shell("exec setsid --wait sh -c \"$CALLER\"");
+    let mut caller = Started::new(command.env("CALLER", caller).stdin(stdin));
+    assert_eq!(caller.line(), "ready");
+    drop(keep_running);
+    assert_eq!(caller.line(), "State:\tT (stopped)");
+    caller.wait();
+}
+
+#[test]
+#[cfg(linux)]
+fn an_orphan_that_exits_with_kill_0_does_not_repeat_the_request() {
+    // The test ends the first orphan with SIGUSR1. The second one dies from its `kill 0`.
+    let script = "(trap '' TERM; trap 'kill -INT 0; exit' USR1; while :; do sleep 0.1; done) &
+        env --default-signal sh -c \"trap '' TERM; exec sleep 300\" & WORKER; true";
+    if !is_supported("env --default-signal true") {
+        return;
+    }
+    let mut job = Job::start(Nodes::shared(), "stop-orphan-kill-0", script);
+    job.stop(Stop::Launcher(Signal::TERM));
+    job.wait_for("waiting: ");
+    let supervisor = job.run.process().child();
+    supervisor.child().signal(Signal::USR1);
+    job.wait_for("got INT");
+    until("only the worker is left", || (supervisor.children().len() == 1).then_some(()));
+    // A repeated request would send another SIGTERM within this time.
+    std::thread::sleep(Duration::from_millis(500));
+    job.finish();
+    assert_eq!(job.signals(), "TERM INT");
 }
 
 #[test]
@@ -237,13 +390,17 @@ fn a_process_that_a_trap_starts_is_asked_to_stop_too() {
 #[test]
 #[cfg(linux)]
 fn ctrl_z_suspends_a_shutdown() {
-    let mut job = Job::start(Nodes::shared(), "stop-suspended", SCRIPT);
-    job.stop(Stop::Launcher(Signal::TERM));
-    job.wait_for("waiting: ");
-    job.stop(Stop::Group(Signal::TSTP));
-    until("the launcher has stopped", || job.run.process().is_stopped().then_some(()));
-    job.run.process().signal_group(Signal::CONT);
-    assert_eq!(job.finish().signal(), Some(Signal::TERM.as_raw()));
+    // In the second case, the worker is in the command's own process group.
+    for script in [SCRIPT, "exec timeout 1h xargs -a /dev/null WORKER"] {
+        let mut job = Job::start(Nodes::shared(), "stop-suspended", script);
+        job.stop(Stop::Launcher(Signal::TERM));
+        job.wait_for("waiting: ");
+        job.stop(Stop::Group(Signal::TSTP));
+        until("the launcher has stopped", || job.run.process().is_stopped().then_some(()));
+        until("the worker has stopped", || job.worker_status().contains("(stopped)").then_some(()));
+        job.run.process().signal_group(Signal::CONT);
+        assert_eq!(job.finish().signal(), Some(Signal::TERM.as_raw()), "{script}");
+    }
 }
 
 #[test]
