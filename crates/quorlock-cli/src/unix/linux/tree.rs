@@ -217,17 +217,21 @@ impl Family {
 /// Returns whether a process is known to be in a unit's cgroup, or in one below it. Both arguments are
 /// the contents of `/proc/PID/cgroup`.
 fn is_inside_unit(process: &str, unit: &str) -> bool {
-    match (systemd_cgroup(process), systemd_cgroup(unit)) {
-        (Some(process), Some(unit)) => process.starts_with(unit),
-        _ => false,
-    }
+    let process = systemd_cgroups(process);
+    let unit = systemd_cgroups(unit);
+    let is_known = !unit.is_empty() && process.len() == unit.len();
+    is_known && process.iter().zip(unit).all(|(cgroup, unit)| cgroup.starts_with(unit))
 }
 
-/// Returns the cgroup by which systemd tracks a process. With cgroup v1, systemd has a named hierarchy.
-fn systemd_cgroup(cgroups: &str) -> Option<&Path> {
-    let named = cgroups.lines().find_map(|line| Some(line.split_once(":name=systemd:")?.1));
-    let unified = cgroups.lines().find_map(|line| line.strip_prefix("0::"));
-    named.or(unified).map(Path::new)
+/// Returns the cgroups by which systemd may track a process: those of the unified hierarchy, and of
+/// its named one for cgroup v1. A container can list both, although its systemd uses only one.
+fn systemd_cgroups(cgroups: &str) -> Vec<&Path> {
+    let mut paths = Vec::new();
+    for line in cgroups.lines() {
+        let named = line.split_once(":name=systemd:").map(|(_, path)| path);
+        paths.extend(line.strip_prefix("0::").or(named).map(Path::new));
+    }
+    paths
 }
 
 fn is_descendant(pid: Pid, ancestor: Pid) -> bool {
@@ -331,6 +335,7 @@ mod tests {
             ("0::/user.slice/session-1.scope\n", "0::/a.service\n", false),
             ("2:cpu:/b\n1:name=systemd:/a\n", "2:cpu:/\n1:name=systemd:/a\n", true),
             ("1:name=systemd:/b\n0::/\n", "1:name=systemd:/a\n0::/\n", false),
+            ("1:name=systemd:/\n0::/b\n", "1:name=systemd:/\n0::/a\n", false),
             ("", "0::/a.service\n", false),
             ("", "", false),
         ] {
