@@ -173,7 +173,8 @@ impl Node {
     /// operating system fails.
     pub async fn crash(&self) -> Result<(), Error> {
         let mut state = self.state.lock().await;
-        if state.down {
+        // A canceled restart may have left a process, although the node still counts as down.
+        if state.down && !matches!(self.kind, Kind::Process(_)) {
             return Ok(());
         }
         match &self.kind {

@@ -159,6 +159,8 @@ impl ProcessNode {
 
     /// Restarts the server on the same port, retrying if another program is briefly using the port.
     pub(crate) async fn restart(&self) -> Result<(), Error> {
+        // A canceled restart may have left a server on the port.
+        self.crash()?;
         let deadline = Instant::now() + READY_TIMEOUT;
         while !self.try_start().await? {
             if Instant::now() >= deadline {

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use quorlock_testkit::embedded::ClockJump;
 use quorlock_testkit::proxy::Direction;
-use quorlock_testkit::{Cluster, Error, Fault, skip};
+use quorlock_testkit::{Backend, Cluster, Error, Fault, skip};
 
 use super::{SILENCE, TestResult, backends, client, run_id, until};
 
@@ -23,6 +24,27 @@ fn silencing() -> [Fault; 6] {
         Fault::PartitionOneway(1, Direction::Replies),
         Fault::Hold(1),
     ]
+}
+
+#[tokio::test]
+async fn a_canceled_restart_neither_leaks_a_server_nor_breaks_the_next_one() -> TestResult {
+    // Only the restart of a process can be canceled between its launch and its first reply.
+    for backend in backends().await?.into_iter().filter(|it| *it == Backend::Processes) {
+        let cluster = Cluster::builder(1).backend(backend).start().await?;
+        let node = cluster.node(0);
+        for restarts_again in [true, false] {
+            node.crash().await?;
+            assert!(node.restart().now_or_never().is_none());
+            until("the abandoned server replies", async || responds(&cluster, 0).await).await;
+            if restarts_again {
+                node.restart().await?;
+                assert!(responds(&cluster, 0).await);
+            }
+            node.crash().await?;
+            assert!(!responds(&cluster, 0).await, "{restarts_again}");
+        }
+    }
+    Ok(())
 }
 
 #[tokio::test]
@@ -49,7 +71,7 @@ async fn a_silencing_fault_silences_one_node_until_it_is_healed() -> TestResult 
 
 #[tokio::test]
 async fn a_container_can_be_partitioned_without_a_proxy_or_a_restart() -> TestResult {
-    let backend = quorlock_testkit::Backend::from_env().await?;
+    let backend = Backend::from_env().await?;
     let cluster = Cluster::builder(2).backend(backend).start().await?;
     let fault = Fault::Partition(1);
     if !fault.available(&cluster) {
