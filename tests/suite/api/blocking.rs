@@ -150,19 +150,6 @@ fn release_now_ignores_hold_at_least() {
 }
 
 #[test]
-fn try_requests_run_their_work_under_the_lock_and_release_it() {
-    let (_store, [one, other]) = in_memory();
-    let read = || other.try_read("a").run(|guard| guard.is_valid()).unwrap();
-    let while_locked = one.try_lock("a").fenced().ttl(BOUND).run(|guard| {
-        assert!(guard.valid_for() <= BOUND);
-        read()
-    });
-    assert_eq!(while_locked.unwrap(), Some(None));
-    assert_eq!(read(), Some(true));
-    assert!(other.holders("a").unwrap().by_quorum.is_empty());
-}
-
-#[test]
 fn a_reader_learns_of_the_loss_of_its_lock() {
     let (store, [one, _]) = in_memory();
     let guard = one.read("a").acquire().unwrap();

@@ -120,19 +120,6 @@ async fn a_lock_that_expired_during_an_outage_cannot_be_resumed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn try_read_runs_work_only_if_there_is_no_writer() {
-    on_both(async |one, other| {
-        let writing = one.lock("a").await.unwrap();
-        assert_eq!(other.try_read("a").run(async { 1 }).await.unwrap(), None);
-        writing.release().await.unwrap();
-        let excludes_writers = async { one.try_lock("a").await.unwrap().is_none() };
-        assert_eq!(other.try_read("a").run(excludes_writers).await.unwrap(), Some(true));
-        assert!(one.try_lock("a").await.unwrap().is_some());
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_read_guard_cancels_its_work_when_it_expires() {
     on_both(async |one, _| {
         let guard = one.read("a").without_auto_renew().await.unwrap();

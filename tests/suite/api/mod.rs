@@ -19,3 +19,4 @@ mod run_once;
 mod scheduled_jobs;
 mod secrets;
 mod several_runtimes;
+mod work_methods;

@@ -23,7 +23,7 @@ const START_OF_NODE_CLOCKS: Duration = Duration::from_secs(1_700_000_000);
 const KEY: &str = "quorlock:done:a latest ";
 
 /// Returns simulated nodes whose clocks agree with this host's, as a scheduled job requires.
-fn synchronized_pipes(size: usize) -> (Vec<EmbeddedNode>, PipeNet, Builder) {
+pub(super) fn synchronized_pipes(size: usize) -> (Vec<EmbeddedNode>, PipeNet, Builder) {
     let (nodes, net, builder) = pipes(size);
     let behind = UNIX_EPOCH.elapsed().expect("the clock is set") - START_OF_NODE_CLOCKS;
     nodes.iter().for_each(|node| node.jump_clock(behind, ClockJump::Forward));
@@ -31,7 +31,7 @@ fn synchronized_pipes(size: usize) -> (Vec<EmbeddedNode>, PipeNet, Builder) {
 }
 
 /// Returns a daily job that was due several hours ago, whenever the test runs.
-fn due_job(redlock: &Redlock, name: &str) -> ScheduledJob {
+pub(super) fn due_job(redlock: &Redlock, name: &str) -> ScheduledJob {
     let hours = UNIX_EPOCH.elapsed().expect("the clock is set").as_secs() / 3600;
     let job = redlock.lock(name).schedule(&format!("0 {} * * *", (hours + 12) % 24));
     job.expect("the schedule is valid").catch_up(Duration::MAX)

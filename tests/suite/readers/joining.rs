@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use quorlock::{ReadGuard, Redlock};
+use quorlock::{ReadGuard, ReadRequest, Redlock};
 use tokio::time::{sleep, timeout};
 
 use crate::support::{MS, TTL, connected, pipes};
@@ -26,10 +26,31 @@ async fn a_read_lock_can_be_joined_for_one_request_timeout_or_a_twentieth_of_max
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_lock_cannot_be_joined_with_another_max_hold_or_after_a_task_has_left() {
+async fn readers_share_a_lock_only_if_each_setting_that_matters_agrees() {
+    type Setting = fn(ReadRequest) -> ReadRequest;
+    let plain: Setting = |it| it;
+    let settings: [(&str, Setting, bool); 4] = [
+        ("ttl", |it| it.ttl(2 * TTL), false),
+        ("max_hold", |it| it.max_hold(10 * TTL), false),
+        ("without_auto_renew", |it| it.without_auto_renew(), false),
+        ("wait_for", |it| it.wait_for(TTL), true),
+    ];
+    for (name, setting, may_differ) in settings {
+        let pairs =
+            [(setting, setting, true), (setting, plain, may_differ), (plain, setting, may_differ)];
+        for (index, (first, second, is_shared)) in pairs.into_iter().enumerate() {
+            let (redlock, _) = connected(pipes(1).2, 1).await;
+            let _first = first(redlock.read("a")).await.unwrap();
+            let joined = second(redlock.read("a")).into_future().now_or_never();
+            assert_eq!(joined.is_some(), is_shared, "{name}, pair {index}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_lock_cannot_be_joined_after_a_task_has_left() {
     let (redlock, _) = connected(pipes(1).2, 1).await;
     let _first = redlock.read("a").max_hold(TTL).await.unwrap();
-    assert!(join(&redlock, TTL / 2).is_none());
     drop(join(&redlock, TTL).expect("the settings match"));
     assert!(join(&redlock, TTL).is_none());
 }

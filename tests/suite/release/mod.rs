@@ -6,3 +6,4 @@ mod hold_at_least;
 mod lifetimes;
 mod replaced_connections;
 mod shutdown;
+mod takeovers;

@@ -69,8 +69,8 @@ pub enum Exemption {
     PartialView,
     /// A reader returned `Held` late, because of the rounds that find out why it was denied.
     DenialExplained,
-    /// A call reconnected and repeated its request, because a node had just replied as a former
-    /// primary would.
+    /// A call reconnected and repeated its request, because a node had just replied to its client as
+    /// a former primary would.
     SuspectedFailover,
     /// A call waited for a handle's first connection, whose timeout had restarted with each reply.
     SlowHandshake,

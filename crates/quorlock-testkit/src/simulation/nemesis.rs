@@ -171,7 +171,7 @@ impl Nemesis {
             Kind::ErrorReply | Kind::ScriptFlush if !self.world.nodes[node].is_up() => return None,
             Kind::ErrorReply => {
                 self.world.fail(node);
-                self.record.record_rejections(self.world.errors[node], length);
+                self.record.record_rejections(node, self.world.errors[node], length);
                 self.end_after((LastingFault::ErrorReply, 0, node), length, move |world| {
                     world.nodes[node].fail_with(None);
                 });

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use quorlock::seam::lock_value_of;
-use quorlock::{Event, Guard, Observer, Resources};
+use quorlock::{Event, Guard, NodeError, Observer, Resources};
 use tokio::time::Instant;
 
 use super::exemption::Exemption;
@@ -46,8 +46,10 @@ struct Inner {
     data_losses: Vec<(Duration, usize)>,
     /// The ID of each client, with which its lock values start.
     client_ids: BTreeMap<usize, String>,
-    /// The latest time at which a reply like a former primary's is sent or received.
-    suspected_failover: Option<Duration>,
+    /// The periods in which each node replies like a former primary.
+    rejections: Vec<(usize, RangeInclusive<Duration>)>,
+    /// The latest time at which each client may receive such a reply, from a node that it has reported.
+    suspected_failovers: BTreeMap<usize, Duration>,
 }
 
 #[derive(Clone, Debug)]
@@ -150,17 +152,35 @@ impl Record {
         }
     }
 
-    /// Records that a node rejects requests with `error` from now on, for `length`.
-    pub(super) fn record_rejections(&self, error: &str, length: Duration) {
-        if error.contains("READONLY") || error.contains("LOADING") {
-            let latest = &mut lock(&self.inner).suspected_failover;
-            *latest = Some(self.now() + length).max(*latest);
+    /// Records that `node` rejects requests with `error` from now on, for `length`.
+    pub(super) fn record_rejections(&self, node: usize, error: &str, length: Duration) {
+        if suggests_failover(error) {
+            let now = self.now();
+            lock(&self.inner).rejections.push((node, now..=now + length));
         }
     }
 
-    /// Returns whether a client may have had reason to suspect a failover at `since` or later.
-    pub(super) fn has_suspected_failover(&self, since: Duration) -> bool {
-        lock(&self.inner).suspected_failover.is_some_and(|at| at >= since)
+    /// Records that `client` has reported `error`. It does not report the node's further rejections.
+    fn record_node_error(&self, client: usize, error: &NodeError) {
+        if !suggests_failover(&error.to_string()) {
+            return;
+        }
+        let now = self.now();
+        let mut inner = lock(&self.inner);
+        // The network may deliver a rejection long after its fault has ended.
+        let mut until = now;
+        for (node, period) in &inner.rejections {
+            if Some(*node) == node_index(error.node()) && period.contains(&now) {
+                until = until.max(*period.end());
+            }
+        }
+        let latest = inner.suspected_failovers.entry(client).or_default();
+        *latest = until.max(*latest);
+    }
+
+    /// Returns whether `client` may have had reason to suspect a failover at `since` or later.
+    pub(super) fn has_suspected_failover(&self, client: usize, since: Duration) -> bool {
+        lock(&self.inner).suspected_failovers.get(&client).is_some_and(|at| *at >= since)
     }
 
     /// Returns the nodes that may have lost their data within `period`.
@@ -427,8 +447,7 @@ impl Observer for ClientEvents {
             self.check_shortfall(shortfall);
         }
         if let Event::NodeRefused { error, .. } | Event::NodeFailing { error, .. } = event {
-            // The network may deliver a rejection long after its fault has ended.
-            self.record.record_rejections(&error.to_string(), Duration::ZERO);
+            self.record.record_node_error(client, error);
         }
         match event {
             Event::Acquired { rounds: 2, .. } => {
@@ -461,6 +480,11 @@ impl Observer for ClientEvents {
             _ => {}
         }
     }
+}
+
+/// Returns whether a former primary could reply with `error`.
+fn suggests_failover(error: &str) -> bool {
+    error.contains("READONLY") || error.contains("LOADING")
 }
 
 /// Parses a node's index from its name.

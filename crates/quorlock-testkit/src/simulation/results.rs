@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use quorlock::seam::has_revealed_loss;
 use quorlock::{Error, ReadGuard, ReleaseReport};
 
 use super::exemption::Exemption;
@@ -116,6 +117,13 @@ impl Worker {
                 self.report_wrong_result(
                     "release did not report that the lock was lost".to_owned(),
                 );
+            }
+            Some(Ok(report)) if has_revealed_loss(report) => {
+                // Only a fault beyond the assumptions can give a valid lock to another client.
+                let at = self.record.now();
+                let text = format!("{} at {at:?}: release reported a loss: {report}", self.name);
+                let finding = Finding::new("release reported a loss", text).at(at);
+                self.record.add_finding(Finding { is_exclusion: true, ..finding });
             }
             Some(Err(Error::Lost { .. }) | Ok(_)) | None => {}
             Some(Err(error)) => {

@@ -352,7 +352,7 @@ impl Worker {
     /// Adds the time for a `repeat` to `bound`, if the call needed it and may have met a failover.
     fn allow_repeat(&self, timing: Timing, bound: Duration, repeat: Duration) -> Duration {
         let since = timing.at.saturating_sub(FAILOVER_TIMEOUT);
-        if timing.took <= bound + SLACK || !self.record.has_suspected_failover(since) {
+        if timing.took <= bound + SLACK || !self.record.has_suspected_failover(self.client, since) {
             return bound;
         }
         self.counters.count_exemption(Exemption::SuspectedFailover);

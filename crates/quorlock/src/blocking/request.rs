@@ -53,8 +53,9 @@ impl BlockingLockRequest {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Lost`] if the lock is lost before `work` returns. The output of `work` is
-    /// dropped, but its effects are not rolled back.
+    /// Returns [`Error::Lost`] if the lock is lost before `work` returns, or if the release finds
+    /// that another client holds it. The output of `work` is dropped, but its effects are not
+    /// rolled back.
     ///
     /// Any other error comes from [`Redlock::lock`](crate::Redlock::lock), and means that `work`
     /// was not called.
@@ -69,9 +70,7 @@ impl BlockingLockRequest {
     /// # let _ = done; Ok(()) }
     /// ```
     pub fn run<T>(self, work: impl FnOnce(&BlockingGuard) -> T) -> Result<T, Error> {
-        let guard = self.acquire()?;
-        let output = work(&guard);
-        guard.release().map(|_| output)
+        run_and_release(self.acquire()?, Box::new(work), BlockingGuard::release)
     }
 
     /// Takes part in a leader election with the settings of this request, and calls `work` whenever
@@ -86,9 +85,13 @@ impl BlockingLockRequest {
     pub fn lead<T>(self, mut work: impl FnMut(&Fenced<BlockingGuard>) -> T) -> Result<T, Error> {
         let campaign = self.wait_for(Duration::MAX).fenced();
         loop {
-            match campaign.clone().run(&mut work) {
+            let guard = campaign.clone().acquire()?;
+            let output = work(&guard);
+            // If only the release reveals a loss, `work` has finished and must not be repeated.
+            match guard.release() {
+                Ok(_) => return Ok(output),
                 Err(Error::Lost { .. }) => {}
-                ended => return ended,
+                Err(error) => return Err(error),
             }
         }
     }
@@ -122,8 +125,7 @@ impl BlockingTryLockRequest {
     /// [`Error::Held`].
     pub fn run<T>(self, work: impl FnOnce(&BlockingGuard) -> T) -> Result<Option<T>, Error> {
         let Some(guard) = self.acquire()? else { return Ok(None) };
-        let output = work(&guard);
-        guard.release().map(|_| Some(output))
+        run_and_release(guard, Box::new(work), BlockingGuard::release).map(Some)
     }
 }
 
@@ -147,15 +149,13 @@ impl BlockingReadRequest {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Lost`] if the lock is lost before `work` returns. The output of `work` is
-    /// dropped.
+    /// Returns [`Error::Lost`] if the lock is lost before `work` returns, or if the release finds
+    /// that a writer holds it. The output of `work` is dropped.
     ///
     /// Any other error comes from [`Redlock::read`](crate::Redlock::read), and means that `work`
     /// was not called.
     pub fn run<T>(self, work: impl FnOnce(&BlockingReadGuard) -> T) -> Result<T, Error> {
-        let guard = self.acquire()?;
-        let output = work(&guard);
-        guard.release().map(|_| output)
+        run_and_release(self.acquire()?, Box::new(work), BlockingReadGuard::release)
     }
 }
 
@@ -183,8 +183,7 @@ impl BlockingTryReadRequest {
     /// [`Error::Held`].
     pub fn run<T>(self, work: impl FnOnce(&BlockingReadGuard) -> T) -> Result<Option<T>, Error> {
         let Some(guard) = self.acquire()? else { return Ok(None) };
-        let output = work(&guard);
-        guard.release().map(|_| Some(output))
+        run_and_release(guard, Box::new(work), BlockingReadGuard::release).map(Some)
     }
 }
 
@@ -216,9 +215,7 @@ impl Fenced<BlockingLockRequest> {
     ///
     /// Returns the same errors as the unfenced [`run`](BlockingLockRequest::run).
     pub fn run<T>(self, work: impl FnOnce(&Fenced<BlockingGuard>) -> T) -> Result<T, Error> {
-        let guard = self.acquire()?;
-        let output = work(&guard);
-        guard.release().map(|_| output)
+        run_and_release(self.acquire()?, Box::new(work), Fenced::<BlockingGuard>::release)
     }
 }
 
@@ -251,8 +248,7 @@ impl Fenced<BlockingTryLockRequest> {
         work: impl FnOnce(&Fenced<BlockingGuard>) -> T,
     ) -> Result<Option<T>, Error> {
         let Some(guard) = self.acquire()? else { return Ok(None) };
-        let output = work(&guard);
-        guard.release().map(|_| Some(output))
+        run_and_release(guard, Box::new(work), Fenced::<BlockingGuard>::release).map(Some)
     }
 }
 
@@ -418,4 +414,16 @@ impl Fenced<BlockingGuard> {
     pub fn release_now(self) -> Result<ReleaseReport, Error> {
         self.plain.release_now()
     }
+}
+
+/// Calls `work` and then releases the lock, for every kind of guard. The box keeps a large closure
+/// from being copied to the stack again.
+fn run_and_release<G, T>(
+    guard: G,
+    work: Box<impl FnOnce(&G) -> T>,
+    release: fn(G) -> Result<ReleaseReport, Error>,
+) -> Result<T, Error> {
+    let output = work(&guard);
+    release(guard)?.check_exclusion()?;
+    Ok(output)
 }

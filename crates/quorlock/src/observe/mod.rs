@@ -134,6 +134,9 @@ pub enum Event {
         missing: Duration,
     },
     /// A held lock was lost.
+    ///
+    /// This event follows [`Released`](Self::Released) if only the release has revealed that
+    /// another client holds the lock. To count held locks, subtract one for `Released` alone.
     #[non_exhaustive]
     Lost {
         /// The resources that were locked.

@@ -49,6 +49,8 @@ pub(crate) struct LockValue {
     secret: Uuid,
     label: Option<Label>,
     retired: AtomicBool,
+    /// Whether a node may have run the release twice. The second run can find the next holder.
+    is_release_repeated: AtomicBool,
     /// Whether another process or handle may have set keys to this value.
     is_transferred: bool,
     /// The bits of a [`NodeSet`] of the nodes that do not hold the keys although a quorum does.
@@ -64,6 +66,7 @@ impl LockValue {
             secret: Uuid::from_bytes(secret),
             label: None,
             retired: AtomicBool::new(false),
+            is_release_repeated: AtomicBool::new(false),
             is_transferred: false,
             gaps: AtomicU64::new(0),
             late_grants: AtomicU64::new(0),
@@ -139,6 +142,16 @@ impl LockValue {
     /// repair or a retry.
     pub(crate) fn is_retired(&self) -> bool {
         self.retired.load(Ordering::SeqCst)
+    }
+
+    /// Records that the release is repeated after an error. The error may come from a proxy whose
+    /// server has run the release anyway.
+    pub(crate) fn note_repeated_release(&self) {
+        self.is_release_repeated.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_release_repeated(&self) -> bool {
+        self.is_release_repeated.load(Ordering::SeqCst)
     }
 
     /// Records that `node` granted the lock after the verdict.

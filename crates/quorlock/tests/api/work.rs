@@ -1,12 +1,8 @@
-//! Tests how the methods that take work store it and drop it.
+//! Tests that the methods that take work do not copy it.
 
-use std::future::pending;
 use std::hint::black_box;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use quorlock::{Error, Event, InMemory, Observer, Redlock};
-use tokio::time::timeout;
+use quorlock::{Error, Redlock};
 
 /// Much more than the state of any method, so that a future's size shows the number of copies.
 const WORK_SIZE: usize = 16 * 1024;
@@ -80,7 +76,7 @@ async fn scheduled_work_is_stored_once() -> Result<(), Error> {
     let job = redlock.lock("b").schedule("* * * * *")?;
     assert_stored_once!(
         attempt.run(large_work()),
-        job.run_until(pending::<()>(), large_closure(large_work), drop),
+        job.run_until(std::future::pending::<()>(), large_closure(large_work), drop),
     );
     Ok(())
 }
@@ -94,7 +90,7 @@ fn blocking_work_is_copied_to_the_stack_only_once() -> Result<(), Error> {
         black_box(&raw const local).addr()
     }
 
-    let redlock = InMemory::new().builder().build_blocking()?;
+    let redlock = quorlock::InMemory::new().builder().build_blocking()?;
     macro_rules! check {
         ($request:expr, $method:ident $(, $argument:expr)?) => {
             let buffer = [0_u8; WORK_SIZE];
@@ -120,75 +116,5 @@ fn blocking_work_is_copied_to_the_stack_only_once() -> Result<(), Error> {
     check!(redlock.try_lock("i"), run_job, "1");
     check!(redlock.lock("j").fenced(), run_job, "1");
     check!(redlock.try_lock("k").fenced(), run_job, "1");
-    Ok(())
-}
-
-/// Records when work is dropped and when a lock is released.
-#[derive(Default)]
-struct Log(Mutex<Vec<&'static str>>);
-
-impl Log {
-    fn push(&self, entry: &'static str) {
-        self.0.lock().expect("no thread has panicked").push(entry);
-    }
-
-    async fn endless_work(&self) -> Result<(), Error> {
-        let _running = Running(self);
-        pending().await
-    }
-
-    /// Cancels `call` while its work is running, and checks what follows.
-    async fn check_cancellation(&self, method: &str, call: impl Future) {
-        assert!(timeout(Duration::from_secs(5), call).await.is_err(), "{method}");
-        let entries = std::mem::take(&mut *self.0.lock().expect("no thread has panicked"));
-        assert_eq!(entries, ["dropped", "released"], "{method}");
-    }
-}
-
-impl Observer for Log {
-    fn observe(&self, event: &Event) {
-        if matches!(event, Event::Released { .. }) {
-            self.push("released");
-        }
-    }
-}
-
-struct Running<'a>(&'a Log);
-
-impl Drop for Running<'_> {
-    fn drop(&mut self) {
-        self.0.push("dropped");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn canceled_work_is_dropped_before_its_lock_is_released() -> Result<(), Error> {
-    let log = Arc::new(Log::default());
-    let memory = InMemory::new();
-    let redlock = memory.builder().observer(Arc::clone(&log)).build()?;
-    let work = || log.endless_work();
-    macro_rules! check {
-        ($call:expr) => {
-            log.check_cancellation(stringify!($call), $call).await
-        };
-    }
-    check!(redlock.lock("a").run(work()));
-    check!(redlock.try_lock("b").run(work()));
-    check!(redlock.read("c").run(work()));
-    check!(redlock.try_read("d").run(work()));
-    check!(redlock.lock("e").fenced().run(|_| work()));
-    check!(redlock.try_lock("f").fenced().run(|_| work()));
-    check!(redlock.lock("g").run_job("1", work()));
-    check!(redlock.try_lock("h").run_job("1", work()));
-    check!(redlock.lock("i").fenced().run_job("1", |_| work()));
-    check!(redlock.lead("j", |_| work()));
-    check!(redlock.lead_with_state("k", async |_| work().await));
-    #[cfg(feature = "schedule")]
-    {
-        memory.set_wall_clock(std::time::UNIX_EPOCH + Duration::from_secs(1_800_000_001));
-        let job = |name| redlock.lock(name).schedule("0 * * * *");
-        check!(job("l")?.next().await?.run(work()));
-        check!(job("m")?.run_until(pending::<()>(), |_| work(), drop));
-    }
     Ok(())
 }

@@ -176,10 +176,7 @@ impl Lifetime {
     }
 
     pub(crate) fn valid_for(&self) -> Duration {
-        self.valid_for_at(self.clock.now())
-    }
-
-    pub(crate) fn valid_for_at(&self, now: Instant) -> Duration {
+        let now = self.clock.now();
         self.held_until().map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
     }
 
@@ -303,13 +300,18 @@ impl Lifetime {
         });
         if let Some(reason) = lost {
             self.lock_value.retire();
-            self.events.emit(|| Event::Lost {
-                resources: self.resources.clone(),
-                reason,
-                stood_still: self.stood_still.get().copied(),
-                is_renewal_unsent: self.is_renewal_unsent(reason),
-            });
+            self.emit_loss(reason);
         }
+    }
+
+    /// Tells the observer that the lock was lost for `reason`.
+    pub(crate) fn emit_loss(&self, reason: LostReason) {
+        self.events.emit(|| Event::Lost {
+            resources: self.resources.clone(),
+            reason,
+            stood_still: self.stood_still.get().copied(),
+            is_renewal_unsent: self.is_renewal_unsent(reason),
+        });
     }
 
     /// Returns the notice time for a lock that ends at `until`.

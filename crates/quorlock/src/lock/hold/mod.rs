@@ -5,7 +5,7 @@
 
 mod audit;
 pub(crate) mod extend;
-mod lifetime;
+pub(crate) mod lifetime;
 mod overdue;
 mod renewal_queue;
 pub(crate) mod renewer;
@@ -270,10 +270,10 @@ impl HeldLock {
     }
 
     /// Ends the lock and queues the release for every node that may hold it. The first element of
-    /// the result is an error if the lock was already lost.
-    pub(crate) fn release(&self) -> (Result<(), LostReason>, Releasing<'_>) {
+    /// the result is the lock's deadline, or an error if the lock was already lost.
+    pub(crate) fn release(&self) -> (Result<Instant, LostReason>, Releasing<'_>) {
         let now = self.now();
-        let valid_for = self.life.valid_for_at(now);
+        let deadline = self.life.held_until().unwrap_or(now);
         // This retires the lock value before the footprint is read. A concurrent repair is
         // therefore either covered by the footprint or never sent.
         let was = self.life.end(now);
@@ -281,10 +281,23 @@ impl HeldLock {
         self.nodes.retakes.note_release(&self.spec.keys, self.held_since, now);
         self.nodes.events.emit(|| Event::Released {
             resources: self.life.resources().clone(),
-            valid_for,
+            valid_for: deadline.saturating_duration_since(now),
             free_in: self.free_in(),
         });
-        (was, releasing)
+        (was.map(|()| deadline), releasing)
+    }
+
+    /// Reports the loss of a released lock that a quorum has found in the hands of another client,
+    /// unless that client may have acquired it in the ordinary way.
+    #[cold]
+    pub(crate) fn report_takeover(&self, deadline: Instant, report: &mut ReleaseReport) {
+        let may_have_expired = self.now() >= deadline;
+        if may_have_expired || self.lock_value.is_release_repeated() {
+            return;
+        }
+        let reason = LostReason::MajorityGone;
+        self.life.emit_loss(reason);
+        report.note_loss(self.life.error_of(reason));
     }
 
     /// Like [`release`](Self::release), but for a caller that does not wait for the replies and may

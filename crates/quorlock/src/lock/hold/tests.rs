@@ -86,7 +86,7 @@ async fn a_release_during_hold_at_least_leaves_the_keys_to_expire() {
     assert!(lasts > least && lasts < least + Duration::from_millis(100), "{lasts:?}");
     tokio::time::sleep(Duration::from_millis(480)).await;
     let (was, releasing) = early.release();
-    assert_eq!(was, Ok(()));
+    assert!(was.is_ok());
     let within_ms = spec.validity.ttl_for(Duration::from_millis(7_520));
     for node in &scripted {
         let release = node.last().unwrap();

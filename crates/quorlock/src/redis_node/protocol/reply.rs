@@ -52,7 +52,10 @@ pub(crate) fn read(
             Outcome::Reply(reply.unwrap_or_else(|| Reply::Failed(unexpected(&value))))
         }
         Err(error) if form.is_native() && is_native_unavailable(&error) => Outcome::FormRefused,
-        Err(error) if form.is_native() && may_be_wrong_type(&error) => Outcome::TryNextForm,
+        Err(error) if form.is_native() && may_be_wrong_type(&error) => {
+            request.lock_value.note_repeated_release();
+            Outcome::TryNextForm
+        }
         Err(error)
             if error.code() == Some("NOSCRIPT")
                 && form == Form::SetOrEvalsha
@@ -239,9 +242,16 @@ fn read_batched(response: RedisResult<Value>, release: &NodeRequest) -> Outcome 
         Ok(Value::Int(0)) => return released(0, 0),
         Ok(Value::Int(2)) => return released(0, 1),
         Ok(Value::Int(3)) => return Outcome::TryNextForm,
-        Ok(_) => return Outcome::FormRefused,
+        Ok(_) => {
+            release.lock_value.note_repeated_release();
+            return Outcome::FormRefused;
+        }
         Err(error) => error,
     };
+    let may_have_run = !matches!(error.code(), Some("NOSCRIPT" | "NOPERM" | "CROSSSLOT"));
+    if may_have_run {
+        release.lock_value.note_repeated_release();
+    }
     // `NOSCRIPT` does not count as temporary, because only a new connection loads this script
     // again.
     let is_temporary = is_temporary(&error) && error.code() != Some("NOSCRIPT");
