@@ -1,5 +1,6 @@
 //! Acquires the supervisor's lock and publishes its deadline.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -84,13 +85,16 @@ pub(crate) async fn acquire_in_time(
     if node_timeout.is_none() && !args.wait.no_wait {
         return acquire_unless_done(redlock, args, lock_timeout, &mut policy).await;
     }
+    let mut was_held = false;
     loop {
         // Until a quorum has replied, we do not know whether another client holds the lock.
         tokio::select! {
             biased;
             acquired = acquire_unless_done(redlock, args, node_timeout, &mut policy) => return acquired,
             () = events.wait_for(|last| matches!(last, LockEvent::Denied)) => {}
+            () = until_queued(redlock, events), if was_held => {}
         }
+        was_held = true;
         let start = Instant::now();
         tokio::select! {
             biased;
@@ -98,9 +102,21 @@ pub(crate) async fn acquire_in_time(
                 Err(failure) if failure.is(Code::NoQuorum) && !policy.has_given_up_lookups() => {}
                 acquired => return acquired,
             },
-            () = events.wait_for(|last| matches!(last, LockEvent::Failed(_))) => {}
+            () = events.next_failure() => {}
         }
         lock_timeout = lock_timeout.map(|limit| limit.saturating_sub(start.elapsed()));
+    }
+}
+
+/// Waits until the nodes have a quorum, although the current call has made no attempt. A handle that
+/// has recently found the lock held joins its queue directly, so no denial ends the outage.
+async fn until_queued(redlock: &Redlock, events: &EventWatcher) {
+    let later_events = events.subscribe();
+    loop {
+        sleep(QUORUM_POLL_INTERVAL).await;
+        if redlock.has_quorum() && matches!(later_events.has_changed(), Ok(false)) {
+            return;
+        }
     }
 }
 
@@ -279,6 +295,16 @@ impl EventWatcher {
         let _ = self.subscribe().wait_for(kind).await;
     }
 
+    /// Waits until a further acquisition or renewal has failed.
+    async fn next_failure(&self) {
+        let mut events = self.subscribe();
+        while events.changed().await.is_ok() {
+            if matches!(*events.borrow(), LockEvent::Failed(_)) {
+                return;
+            }
+        }
+    }
+
     /// Describes why the most recent acquisition or renewal failed, as a suffix that starts with
     /// punctuation. Returns `None` if it did not fail.
     pub(crate) fn failure_reason(&self) -> Option<String> {
@@ -327,7 +353,7 @@ pub(crate) fn handle(
 ) -> Result<Redlock, Error> {
     let is_quiet = cluster.waives_quarantine() && !args.verbose && !is_stderr_watched();
     let warnings = Warnings { is_quiet, eviction: Once::new(), old_members: Once::new() };
-    let observers = (cluster.observer(), (warnings, events));
+    let observers = (cluster.observer(), (warnings, (TakeoverWarning::default(), events)));
     let builder = cluster.builder().program(program_of(&args.command)).observer(observers);
     set_some(builder, args.ttl, Builder::ttl).build()
 }
@@ -358,6 +384,31 @@ impl Observer for Warnings {
                      command could run twice; see `quorlock doctor`"
                 ));
             }),
+            _ => {}
+        }
+    }
+}
+
+/// An observer that warns if the release finds another client holding the lock. An earlier loss
+/// terminates the command, and has its own message.
+#[derive(Default)]
+struct TakeoverWarning {
+    is_released: AtomicBool,
+}
+
+impl Observer for TakeoverWarning {
+    fn observe(&self, event: &Event) {
+        match event {
+            // A job can acquire and release its lock more than once before the command starts.
+            Event::Acquired { .. } => self.is_released.store(false, Ordering::Relaxed),
+            Event::Released { .. } => self.is_released.store(true, Ordering::Relaxed),
+            Event::Lost { resources, .. } if self.is_released.load(Ordering::Relaxed) => {
+                say(format_args!(
+                    "{resources}: the release found another client holding the lock, so that client \
+                     may have run at the same time. The lock's key was deleted, evicted or \
+                     overwritten; run `quorlock doctor` to check the nodes"
+                ));
+            }
             _ => {}
         }
     }

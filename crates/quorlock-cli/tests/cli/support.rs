@@ -53,10 +53,10 @@ impl Nodes {
         Self::of(Cluster::builder(count), prefix)
     }
 
-    /// Starts three dedicated nodes whose round trip can be changed. The CLI keeps its default
+    /// Starts `count` dedicated nodes whose round trip can be changed. The CLI keeps its default
     /// request timeout.
-    pub(crate) fn proxied() -> Self {
-        Self::of(Cluster::builder(3).proxied(), "").with_default_timeout()
+    pub(crate) fn proxied(count: usize) -> Self {
+        Self::of(Cluster::builder(count).proxied(), "").with_default_timeout()
     }
 
     /// Leaves the request timeout unset, for a test that is about timing.

@@ -264,3 +264,25 @@ fn a_run_paused_past_its_deadline_is_terminated_when_it_resumes() {
     assert_eq!(run.wait().code(), Some(124));
     assert!(!all[2].is_running());
 }
+
+#[test]
+fn a_release_that_finds_another_holder_warns_and_keeps_the_exit_status() {
+    let nodes = Nodes::with(1, "");
+    let url = format!("{}?quarantine=off", nodes.urls());
+    for (name, options, code) in [("a", "", 0), ("b", "", 3), ("c", "--once 1 ", 0)] {
+        let (stdin, keep_running) = std::io::pipe().unwrap();
+        let script = format!("echo started; cat; exit {code}");
+        let mut job = nodes.script(&format!("--ttl 60s {options}{name}"), &script);
+        // As under cron, the messages go to a pipe.
+        let (messages, stderr) = std::io::pipe().unwrap();
+        let mut run = Started::new(job.env("QUORLOCK_NODES", &url).stdin(stdin).stderr(stderr));
+        drop(job);
+        assert_eq!(run.line(), "started");
+        nodes.query(&["SET", name, "other", "PX", "60000"]);
+        drop(keep_running);
+        assert_eq!(run.wait().code(), Some(code), "{name}");
+        let messages = std::io::read_to_string(messages).unwrap();
+        let warning = format!("quorlock: `{name}`: the release found another client");
+        assert!(messages.starts_with(&warning) && messages.lines().count() == 1, "{messages}");
+    }
+}

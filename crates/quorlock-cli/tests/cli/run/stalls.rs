@@ -3,7 +3,7 @@
 use std::io::{Read, Write, pipe};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::{SignedDuration, Timestamp};
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -34,7 +34,7 @@ fn a_full_pipe_for_messages_does_not_stop_the_renewal() {
 
 #[test]
 fn a_command_keeps_running_at_a_round_trip_of_one_second() {
-    let nodes = Nodes::proxied();
+    let nodes = Nodes::proxied(3);
     let mut run = Started::new(&mut nodes.script("slow", "echo started; sleep 10; echo done"));
     assert_eq!(run.line(), "started");
     nodes.set_round_trip(Duration::from_secs(1));
@@ -43,8 +43,30 @@ fn a_command_keeps_running_at_a_round_trip_of_one_second() {
 }
 
 #[test]
+fn a_job_runs_on_one_slow_server_with_the_default_timeout() {
+    let nodes = Nodes::proxied(1);
+    nodes.set_round_trip(Duration::from_millis(600));
+    let output = nodes.script("--once 1 slow", "echo ran").output().unwrap();
+    assert_eq!((output.status.code(), text(&output).as_str()), (Some(0), "ran\n"));
+}
+
+#[test]
+fn an_outage_does_not_restart_the_wait_for_a_held_lock() {
+    let nodes = Nodes::with(1, "").with_default_timeout();
+    nodes.query(&["SET", "a", "other", "PX", "60000"]);
+    let mut run = Started::new(nodes.script("--once 1 --wait 10s a", "true").stderr(Stdio::null()));
+    std::thread::sleep(Duration::from_secs(5));
+    nodes.freeze_only(&[0]);
+    std::thread::sleep(Duration::from_secs(4));
+    nodes.freeze_only(&[]);
+    let resumed_at = Instant::now();
+    assert_eq!(run.wait().code(), Some(75));
+    assert!(resumed_at.elapsed() < Duration::from_secs(9), "{:?}", resumed_at.elapsed());
+}
+
+#[test]
 fn distant_nodes_can_be_inspected_with_a_longer_time_limit() {
-    let nodes = Nodes::proxied();
+    let nodes = Nodes::proxied(3);
     nodes.set_round_trip(Duration::from_millis(800));
     let output = nodes.quorlock(["status"]).env("QUORLOCK_TIME_LIMIT", "3s").output().unwrap();
     assert!(output.status.success(), "{}", text(&output));
@@ -52,7 +74,7 @@ fn distant_nodes_can_be_inspected_with_a_longer_time_limit() {
 
 #[test]
 fn doctor_does_not_mistake_distant_nodes_for_unreachable_ones() {
-    let nodes = Nodes::proxied();
+    let nodes = Nodes::proxied(3);
     nodes.set_round_trip(Duration::from_millis(700));
     let output = nodes.quorlock(["doctor"]).env("QUORLOCK_TIME_LIMIT", "1400ms").output().unwrap();
     assert!(matches!(output.status.code(), Some(0 | 1)), "{}", text(&output));
