@@ -4,8 +4,9 @@ use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 use quorlock::{Builder, Redlock};
 use quorlock_testkit::command_proxy::{Action, intercept};
 use quorlock_testkit::embedded::{EmbeddedNode, Mode, PipeNet, Reply};
+use tokio::time::sleep;
 
-use crate::support::MINUTE;
+use crate::support::{MINUTE, MS};
 
 const TAG: &str = "{locks}:";
 const PRIMARY: &str = "id host:1@2 master - 0 0 1 connected 0-100\n";
@@ -99,4 +100,16 @@ async fn the_error_after_a_redirection_is_temporary_and_names_the_target() {
         assert!(message.contains("redirected to owner:6379"), "{reason}: {message}");
         assert!(message.contains(reason), "{reason}: {message}");
     }
+}
+
+/// A new connection logs in to the healthy member first, which says nothing about the slot's owner.
+#[tokio::test(start_paused = true)]
+async fn a_lock_survives_a_slow_owner_behind_a_redirection() {
+    let ([endpoint, owner], net, builder) = cluster(&[PRIMARY, PRIMARY], "+id");
+    endpoint.fail_with(Some("MOVED 1 owner:6379".to_owned()));
+    let redlock = builder.prefix(TAG).build().unwrap();
+    let guard = redlock.lock("a").await.unwrap();
+    net.relay("owner").slow(750 * MS);
+    guard.run(sleep(MINUTE)).await.unwrap();
+    assert!(owner.accepted() < 30, "{}", owner.accepted());
 }

@@ -10,7 +10,7 @@ use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use quorlock::{Error, Event, JobOutcome, Redlock};
 use quorlock_testkit::command_proxy::{Action, intercept};
-use quorlock_testkit::embedded::{EmbeddedNode, Mode, PipeNet, Reply};
+use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, Mode, PipeNet, Reply, Role};
 use quorlock_testkit::group::{Failover, Group, PREFIX};
 use quorlock_testkit::proxy::Relay;
 use quorlock_testkit::scaled;
@@ -270,6 +270,66 @@ async fn every_activity_follows_a_failover_however_the_former_primary_replies() 
         }
     }
     assert!(failed.is_empty(), "{} cells failed:\n{}", failed.len(), failed.join("\n"));
+}
+
+/// The former primary restarts as a replica, and has not synchronized yet.
+#[tokio::test(start_paused = true)]
+async fn g5_an_empty_replica_neither_denies_a_lock_nor_confirms_its_release() {
+    let cell = Cell::new(URLS[0], Mode::Standalone, None).await;
+    let held = cell.redlock.lock("a").await.unwrap();
+    let released = cell.redlock.lock("b").await.unwrap();
+    let lease = cell.redlock.lock("c").await.unwrap().into_lease().unwrap();
+    cell.demote();
+    cell.old.bounce().unwrap();
+    cell.old.set_role(Role::Replica);
+    sleep(2 * SECOND).await;
+
+    assert!(!released.release().await.unwrap().is_confirmed());
+    let resumed = cell.redlock.resume_lease(&lease).await;
+    assert!(matches!(resumed, Err(Error::NoQuorum { .. })), "{resumed:?}");
+    assert!(cell.redlock.holders("a").await.is_err());
+    cell.move_address();
+    held.run(sleep(2 * SECOND)).await.unwrap();
+    assert!(!cell.new_primary_has("b"));
+    held.run(sleep(MINUTE)).await.unwrap();
+}
+
+/// The key seems to have enough time left on the replica, so a renewal would write nothing there.
+#[tokio::test(start_paused = true)]
+async fn g1_a_replica_whose_clock_is_behind_does_not_confirm_a_renewal() {
+    let cell = Cell::new(URLS[0], Mode::Standalone, None).await;
+    let guard = cell.redlock.lock("a").await.unwrap();
+    cell.demote();
+    cell.old.jump_clock(30 * SECOND, ClockJump::Backward);
+    cell.redlock.try_lock("b").await.unwrap_err();
+    timeout(MINUTE, guard.lost()).await.unwrap();
+    assert!(cell.new_primary_has("a"), "the loss must be reported before the key expires");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_survives_if_its_address_moves_to_a_replica_that_is_then_promoted() {
+    let cell = Cell::new(URLS[0], Mode::Standalone, None).await;
+    let guard = cell.redlock.lock("a").await.unwrap();
+    sleep(3 * SECOND).await;
+    cell.fail_over();
+    cell.new.set_role(Role::Replica);
+    sleep(5_500 * MS).await;
+    cell.new.set_role(Role::Master);
+    guard.run(sleep(MINUTE)).await.unwrap();
+}
+
+/// Each rejected renewal outdates the check of the former primary, which must not be repeated.
+#[tokio::test(start_paused = true)]
+async fn a_lock_survives_a_small_clusters_failover_with_a_ttl_of_thirty_round_trips() {
+    let cell = Cell::new(URLS[0], Mode::Cluster, Some("MOVED 1 new:6379")).await;
+    let guard = cell.redlock.lock("a").await.unwrap();
+    cell.net.add("new", cell.new.clone());
+    for host in ["endpoint", "new"] {
+        cell.net.relay(host).slow(160 * MS);
+    }
+    sleep(3 * SECOND).await;
+    cell.demote();
+    guard.run(sleep(MINUTE)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,6 +10,7 @@ mod permissions;
 mod reconnects;
 mod slow_clients;
 mod slow_credentials;
+mod slow_minority;
 mod slow_nodes;
 mod temporary_refusals;
 mod tls;

@@ -84,4 +84,6 @@ pub(crate) struct Identity {
     pub(crate) run_id: Option<String>,
     /// The connection's `CLIENT ID` on that server.
     pub(crate) client_id: Option<i64>,
+    /// Whether a cluster's redirection has led to that server.
+    pub(crate) is_redirected: bool,
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::error::{Cause, Detail, Failure, NodeErrorKind};
-use crate::quorum::message::Verb;
+use crate::quorum::message::{Reply, Verb};
 use crate::redis_node::core::last_server::LastServer;
 use crate::redis_node::group::tenure::Pause;
 use crate::redis_node::wire::in_flight::RecordView;
@@ -89,6 +89,10 @@ impl Eligibility {
             {
                 Some(failure.clone())
             }
+            // A replica's copy of a key proves neither that the lock is held nor that it is lost.
+            Self::Refused(failure) if failure.kind() == NodeErrorKind::Replica => {
+                matches!(verb, Verb::Certify | Verb::Extend | Verb::Repair).then(|| failure.clone())
+            }
             Self::Quarantined { waiver: Waiver::Given, .. } => None,
             Self::Quarantined { reason, waiver, .. } if verb == Verb::Acquire => {
                 let cause = match waiver {
@@ -100,6 +104,17 @@ impl Eligibility {
             }
             Self::Quarantined { .. } | Self::Refused(_) => None,
         }
+    }
+
+    /// Returns the failure that replaces a known replica's `reply` to a release, if it has changed
+    /// nothing. The primary may still have the keys, so the release has to stay pending.
+    pub(crate) fn release_failure(&self, verb: Verb, reply: &Reply) -> Option<Failure> {
+        let Self::Refused(failure) = self else { return None };
+        let is_for_lock = matches!(verb, Verb::Release | Verb::Expire { .. });
+        let has_found_nothing = matches!(reply, Reply::Released { deleted: 0, .. });
+        let is_replica = failure.kind() == NodeErrorKind::Replica;
+        (is_replica && is_for_lock && has_found_nothing)
+            .then(|| failure.restated_as(NodeErrorKind::Refused))
     }
 
     /// Returns when to check the node again if the server reports no change before then.
@@ -175,13 +190,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_duplicate_server_is_refused_requests_for_held_locks() {
+    fn only_a_duplicate_server_or_a_replica_is_refused_requests_for_held_locks() {
         for verb in [Verb::Certify, Verb::Extend, Verb::Repair] {
-            let same_server = NodeErrorKind::SameServer;
-            assert_eq!(refusal(&refused(same_server), verb), Some(same_server));
-            for kind in [NodeErrorKind::Replica, NodeErrorKind::ConfigMismatch] {
-                assert_eq!(refusal(&refused(kind), verb), None);
+            for kind in [NodeErrorKind::SameServer, NodeErrorKind::Replica] {
+                assert_eq!(refusal(&refused(kind), verb), Some(kind));
             }
+            assert_eq!(refusal(&refused(NodeErrorKind::ConfigMismatch), verb), None);
             assert_eq!(refusal(&Eligibility::Eligible, verb), None);
         }
         for verb in [Verb::Release, Verb::Undo] {

@@ -230,6 +230,9 @@ impl NodeCore {
             if session.connection.gate.is_some() {
                 session.reinterpret(arrived);
             }
+            if matches!(session.check.eligibility, Eligibility::Refused(_)) {
+                session.reject_releases_of_replica(arrived);
+            }
         }
         for (sent, outcome) in &mut *arrived {
             if let Outcome::Reply(Reply::Failed(failure)) = outcome

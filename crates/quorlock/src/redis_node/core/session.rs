@@ -191,6 +191,19 @@ impl Session {
         }
     }
 
+    /// Applies [`Eligibility::release_failure`] to the replies.
+    #[cold]
+    pub(super) fn reject_releases_of_replica(&self, arrived: &mut [(InFlight, Outcome)]) {
+        for (sent, outcome) in arrived {
+            let verb = sent.to.request().verb;
+            if let Outcome::Reply(reply) = outcome
+                && let Some(failure) = self.check.eligibility.release_failure(verb, reply)
+            {
+                *reply = Reply::Failed(failure);
+            }
+        }
+    }
+
     #[cold]
     fn refusal_during_pause(&self, verb: Verb) -> Failure {
         let eligibility = &self.check.eligibility;

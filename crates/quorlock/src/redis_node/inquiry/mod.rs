@@ -76,7 +76,7 @@ impl Inquirer {
         listing: Listing,
     ) -> Result<Vec<Holder>, Failure> {
         let (connection, eligibility) = self.node.connection()?;
-        // Use the same rule as for renewals, which skips only a server that would be counted twice.
+        // Use the same rule as for renewals, which skips a replica and a server that would count twice.
         if let Some(failure) = eligibility.refusal(Verb::Extend) {
             return Err(failure);
         }
