@@ -1,11 +1,13 @@
 //! Waiting for a lock that another client holds.
 
+mod canceled_waits;
 mod contention;
 mod dead_waiters;
 mod estimates;
 mod long_waits;
 mod notifications;
 mod order;
+mod popular_names;
 mod progress;
 mod queue_faults;
 mod queues;

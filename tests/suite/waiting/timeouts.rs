@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join;
 use quorlock::{Error, Event, Redlock, Retry};
-use quorlock_testkit::embedded::Reply;
+use quorlock_testkit::embedded::{EmbeddedNode, Reply};
 use tokio::time::sleep;
 
 use crate::support::waiters::queue_entries;
@@ -40,6 +40,40 @@ async fn g7_a_wait_ends_at_the_wait_timeout() {
         );
     }
     assert!(guard.is_valid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_a_wait_ends_on_time_in_every_kind_of_pause() {
+    fn occupy(node: &EmbeddedNode) {
+        node.run(&["SET", "a", SOMEBODY, "PX", "3600000"]);
+    }
+    type Obstacle = fn(&EmbeddedNode);
+    // The last column says whether the final probe and attempt can run into their request timeouts.
+    let obstacles: [(&str, Obstacle, bool); 9] = [
+        ("held", occupy, false),
+        ("held, without tracking", |node| (occupy(node), node.refuse_tracking()).1, false),
+        ("a foreign key", |node| drop(node.run(&["SET", "a", "data"])), false),
+        ("rejected", |node| node.fail_with(Some("OOM not allowed".to_owned())), false),
+        ("loading", |node| node.fail_with(Some("LOADING the dataset".to_owned())), false),
+        ("down", EmbeddedNode::crash, false),
+        ("quarantined", EmbeddedNode::wipe, false),
+        ("frozen", EmbeddedNode::pause, true),
+        ("slow", |node| (occupy(node), node.slow(300 * MS)).1, true),
+    ];
+    let request_timeout = TTL / 20;
+    for (name, obstacle, times_out) in obstacles {
+        for size in [1, 3] {
+            for limit in [300, 2_700, 6_400].map(Duration::from_millis) {
+                let (nodes, _net, builder) = pipes(size);
+                let (redlock, _) = connected(builder.time_limit(request_timeout), size).await;
+                nodes.iter().for_each(obstacle);
+                let (took, outcome) = timed(redlock.lock("a").wait_for(limit)).await;
+                let slack = if times_out { 2 * request_timeout } else { 10 * MS };
+                assert!(outcome.is_err(), "{name}, {size} nodes, {limit:?}");
+                assert!(took <= limit + slack, "{name}, {size} nodes: {took:?} for {limit:?}");
+            }
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -63,6 +63,7 @@ pub fn run(plan: &Plan) -> Outcome {
         in_virtual_time(fairness::run(&plan, false, &mut outcome));
         in_virtual_time(progress::run(&plan, false, &mut outcome));
         in_virtual_time(progress::run_light_use(&plan, false, &mut outcome));
+        in_virtual_time(progress::run_popular(&plan, false, &mut outcome));
         in_virtual_time(progress::run_backlog(&plan, false, &mut outcome));
         in_virtual_time(addresses::run(&plan, false, &mut outcome));
         in_virtual_time(groups::run(&plan, false, &mut outcome));
@@ -78,6 +79,7 @@ pub fn run_episodes(plan: &Plan) -> Outcome {
     in_virtual_time(fairness::run(plan, true, &mut outcome));
     in_virtual_time(progress::run(plan, true, &mut outcome));
     in_virtual_time(progress::run_light_use(plan, true, &mut outcome));
+    in_virtual_time(progress::run_popular(plan, true, &mut outcome));
     in_virtual_time(progress::run_backlog(plan, true, &mut outcome));
     in_virtual_time(addresses::run(plan, true, &mut outcome));
     in_virtual_time(groups::run(plan, true, &mut outcome));

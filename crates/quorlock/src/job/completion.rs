@@ -235,7 +235,7 @@ async fn time_left(
 }
 
 pub(super) async fn lookup(nodes: &Arc<Nodes>, key: &Keys, spec: &LockSpec) -> Lookup {
-    let end = saturating_add(nodes.clock.now(), nodes.reply_timeout(spec));
+    let end = saturating_add(nodes.clock.now(), nodes.adaptive_timeout(spec));
     let mut ballot = Ballot::new(nodes);
     let mut copies = Vec::new();
     let mut with = NodeSet::EMPTY;
@@ -312,7 +312,7 @@ async fn is_on_quorum(nodes: &Arc<Nodes>, key: &Keys, spec: &LockSpec) -> bool {
     ballot.close() == Verdict::Won
 }
 
-/// Queues a record for every node. The future waits for a quorum until the [`Nodes::reply_timeout`].
+/// Queues a record for every node. The future waits for a quorum until the [`Nodes::adaptive_timeout`].
 pub(super) fn send<'a>(
     nodes: &'a Arc<Nodes>,
     verb: Verb,
@@ -321,7 +321,7 @@ pub(super) fn send<'a>(
     spec: &LockSpec,
 ) -> impl Future<Output = Result<(), Vec<NodeError>>> + use<'a> {
     let request = record_request(nodes, verb, key, Some(record), spec.time_limit);
-    let end = saturating_add(request.asked, nodes.reply_timeout(spec));
+    let end = saturating_add(request.asked, nodes.adaptive_timeout(spec));
     let mut replies =
         nodes.ask(nodes.all(), request, WakePolicy::Decided { needed: nodes.quorum() });
     async move {

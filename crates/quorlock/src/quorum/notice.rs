@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
+use crate::quorum::message::Access;
 use crate::resources::{Keys, Name, QUEUE_PREFIX, WRITER_INTENT_PREFIX};
 use crate::runtime::opaque_debug;
 
@@ -19,15 +20,14 @@ impl QueueId {
     /// Returns the queue of the calls that accept any one of `locks`. Every client computes the same
     /// ID, in whichever order it lists the locks.
     pub(crate) fn new(locks: &[Keys]) -> Self {
-        let hash = |lock: &Keys| {
-            let mut hasher = sha1_smol::Sha1::new();
-            for key in lock.as_slice().iter().map(Name::as_bytes) {
-                hasher.update(&(key.len() as u64).to_be_bytes());
-                hasher.update(key);
-            }
-            u64::from_be_bytes(hasher.digest().bytes().first_chunk().copied().unwrap_or_default())
-        };
-        Self(locks.iter().map(hash).fold(0, u64::wrapping_add))
+        let hashes = locks.iter().map(|lock| hash(lock.as_slice().iter().map(Name::as_bytes)));
+        Self(hashes.fold(0, u64::wrapping_add))
+    }
+
+    /// Returns the local queue of the calls that need several keys, and are waiting for `key`.
+    pub(crate) fn for_name(key: &Name, access: Access) -> Self {
+        // No lock has an empty key, so this differs from the ID of every lock's queue.
+        Self(hash([&[][..], &[access as u8], key.as_bytes()]))
     }
 
     /// Returns the `KEYS` of `queue.lua` for the queue of a request for `keys`.
@@ -54,6 +54,15 @@ impl QueueId {
         let suffix = format!(":{self}:{suffix}");
         Name::from_bytes(&[prefix.as_bytes(), first, suffix.as_bytes()].concat())
     }
+}
+
+fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
+    let mut hasher = sha1_smol::Sha1::new();
+    for part in parts {
+        hasher.update(&(part.len() as u64).to_be_bytes());
+        hasher.update(part);
+    }
+    u64::from_be_bytes(hasher.digest().bytes().first_chunk().copied().unwrap_or_default())
 }
 
 impl fmt::Display for QueueId {

@@ -30,8 +30,8 @@ impl Nodes {
         self.are_slow(spec.fencing.needed(self.quorum()), self.timeout_when_slow(spec))
     }
 
-    /// Returns the timeout for a request about the lock `spec`.
-    pub(crate) fn reply_timeout(&self, spec: &LockSpec) -> Duration {
+    /// Returns the timeout for a request about the lock `spec`, which grows if a single server is slow.
+    pub(crate) fn adaptive_timeout(&self, spec: &LockSpec) -> Duration {
         if self.is_any_slow(spec.time_limit) {
             // The server may have stopped since, which a long TTL must not hide.
             return self.timeout_when_slow(spec).min(NO_QUORUM_LIMIT).max(spec.time_limit);

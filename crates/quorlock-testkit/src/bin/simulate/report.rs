@@ -21,7 +21,7 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 70] = [
+const COMMON: [&str; 72] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
@@ -68,10 +68,12 @@ const COMMON: [&str; 70] = [
     "progress of a mutex",
     "progress of readers and writers",
     "progress of slots",
+    "progress on overlapping sets",
     "progress on several names",
     "progress with a backlog",
     "progress with a failed minority",
     "progress with a slow minority",
+    "progress with canceled waits",
     "progress with server pauses",
     "progress with staggered deaths",
     "progress with unequal latencies",

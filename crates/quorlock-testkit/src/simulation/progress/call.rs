@@ -15,27 +15,32 @@ pub(super) enum Request {
     AllOf(usize),
     /// Any one of this many names, starting with the first.
     AnyOf(usize),
+    /// One exclusive lock on these two names, in ascending order.
+    Pair(usize, usize),
+    /// One read lock on these two names, in ascending order.
+    ReadPair(usize, usize),
 }
 
 impl Request {
     /// Returns the names that the request mentions.
-    pub(super) fn names(self) -> std::ops::Range<usize> {
+    pub(super) fn names(self) -> Vec<usize> {
         match self {
-            Self::Write(name) | Self::Read(name) => name..name + 1,
-            Self::AllOf(count) | Self::AnyOf(count) => 0..count,
+            Self::Write(name) | Self::Read(name) => vec![name],
+            Self::AllOf(count) | Self::AnyOf(count) => (0..count).collect(),
+            Self::Pair(first, second) | Self::ReadPair(first, second) => vec![first, second],
         }
     }
 
     /// Returns the locks that would each satisfy the request.
-    pub(super) fn locks(self) -> Vec<std::ops::Range<usize>> {
+    pub(super) fn locks(self) -> Vec<Vec<usize>> {
         match self {
-            Self::AnyOf(count) => (0..count).map(|name| name..name + 1).collect(),
+            Self::AnyOf(count) => (0..count).map(|name| vec![name]).collect(),
             _ => vec![self.names()],
         }
     }
 
     pub(super) fn is_reader(self) -> bool {
-        matches!(self, Self::Read(_))
+        matches!(self, Self::Read(_) | Self::ReadPair(..))
     }
 }
 
@@ -46,7 +51,7 @@ pub(super) struct Call {
     pub(super) task: usize,
     pub(super) request: Request,
     pub(super) began: Duration,
-    /// When the wait timeout expires, if there is one.
+    /// When the wait timeout expires or the caller cancels the call, if either applies.
     pub(super) deadline: Option<Duration>,
     pub(super) acquired: Option<Duration>,
     /// The names that the call acquired.

@@ -6,7 +6,6 @@
 //! exist. Each lock of an `any_of` call is counted separately.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::time::Duration;
 
 use super::call::Call;
@@ -40,12 +39,12 @@ impl Snapshot<'_> {
         &self,
         client: usize,
         within: Duration,
-        names: &Range<usize>,
+        names: &[usize],
         admits: impl Fn(Key) -> bool,
     ) -> usize {
         let nodes = self.keys.iter().zip(&self.round_trips[client]);
         let near = nodes.filter(|(_, round_trip)| round_trip.is_some_and(|it| it <= within));
-        near.filter(|(keys, _)| keys[names.clone()].iter().all(|key| admits(*key))).count()
+        near.filter(|(keys, _)| names.iter().all(|name| admits(keys[*name]))).count()
     }
 }
 
@@ -121,7 +120,7 @@ impl<'a> FreeLockCheck<'a> {
         &self,
         snapshot: &Snapshot<'_>,
         call: &Call,
-        names: &Range<usize>,
+        names: &[usize],
         within: Duration,
     ) -> bool {
         let admits = |key| key == Key::Free || key == Key::Readers && call.request.is_reader();
@@ -145,7 +144,7 @@ impl<'a> FreeLockCheck<'a> {
 
     fn is_blocked(&self, call: &Call, now: Duration) -> bool {
         let is_blocked = |name| self.blocked_at.get(&name).is_some_and(|at| *at >= now);
-        call.request.is_reader() && call.request.names().any(is_blocked)
+        call.request.is_reader() && call.request.names().into_iter().any(is_blocked)
     }
 }
 
@@ -177,7 +176,7 @@ impl Delay {
 }
 
 /// Returns whether `holder` has acquired a lock that keeps `waiter` from `names`.
-fn conflicts(holder: &Call, waiter: &Call, names: &Range<usize>) -> bool {
+fn conflicts(holder: &Call, waiter: &Call, names: &[usize]) -> bool {
     let are_readers = holder.request.is_reader() && waiter.request.is_reader();
     !are_readers && holder.names.iter().any(|name| names.contains(name))
 }

@@ -39,6 +39,7 @@ fn has_rival(scenario: &Scenario, calls: &[Call], call: &Call) -> bool {
 
 fn conflicts(call: &Call, other: &Call) -> bool {
     let are_readers = call.request.is_reader() && other.request.is_reader();
-    let shares_a_name = call.request.names().any(|name| other.request.names().contains(&name));
+    let other_names = other.request.names();
+    let shares_a_name = call.request.names().iter().any(|name| other_names.contains(name));
     !std::ptr::eq(call, other) && !are_readers && shares_a_name
 }

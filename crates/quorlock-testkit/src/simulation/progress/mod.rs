@@ -24,6 +24,7 @@ use tokio::time::sleep;
 use self::free_lock::FreeLockCheck;
 use self::scenario::Scenario;
 use self::stage::Stage;
+use self::workload::Workload;
 use super::outcome::{Finding, Outcome};
 use super::plan::{Dice, Plan};
 
@@ -31,6 +32,8 @@ use super::plan::{Dice, Plan};
 const SHARE: f64 = 0.1;
 /// The same for episodes with lightly used handles, which are much cheaper.
 const LIGHT_USE_SHARE: f64 = 0.5;
+/// The same for episodes with a popular name.
+const POPULAR_SHARE: f64 = 0.05;
 /// The same for episodes with a backlog, which vary little.
 const BACKLOG_SHARE: f64 = 0.03;
 /// An episode ends early after this many calls, which bounds its cost.
@@ -40,7 +43,17 @@ const MAX_CALLS: usize = 300;
 pub(super) async fn run(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
     let mut dice = plan.dice("progress");
     if dice.chance(SHARE) || is_forced {
-        run_episode(Scenario::draw(plan.nodes, &mut dice), &mut dice, outcome).await;
+        let scenario = Scenario::draw(plan.nodes, Workload::draw, &mut dice);
+        run_episode(scenario, &mut dice, outcome).await;
+    }
+}
+
+/// Like [`run`], for the episode with a popular name.
+pub(super) async fn run_popular(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
+    let mut dice = plan.dice("popular name");
+    if dice.chance(POPULAR_SHARE) || is_forced {
+        let scenario = Scenario::draw(plan.nodes, Workload::draw_popular, &mut dice);
+        run_episode(scenario, &mut dice, outcome).await;
     }
 }
 

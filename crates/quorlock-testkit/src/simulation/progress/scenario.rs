@@ -133,9 +133,9 @@ pub(super) struct Scenario {
 }
 
 impl Scenario {
-    pub(super) fn draw(nodes: usize, dice: &mut Dice) -> Self {
+    pub(super) fn draw(nodes: usize, workload: fn(&mut Dice) -> Workload, dice: &mut Dice) -> Self {
         let trouble = Trouble::draw(nodes, dice);
-        let workload = Workload::draw(dice);
+        let workload = workload(dice);
         let clients = 2 + dice.below(4);
         // A round trip of zero stands for a local network, because timers count milliseconds.
         let usual = 2 * dice.millis(0, 50);
@@ -237,6 +237,7 @@ impl Scenario {
     fn add_dying_waiters(&mut self, dice: &mut Dice) {
         let request = match self.workload {
             Workload::Slots => self.tasks[0].request,
+            Workload::OverlappingSets => Request::Pair(0, 5),
             _ => Request::Write(0),
         };
         let spacing = 4 * self.longest_round_trip() + MS;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorlock::seam::guard_of;
 use quorlock::{Error, Guard, Redlock};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::call::{Call, NAMES, Request};
 use super::free_lock::{Key, Snapshot};
@@ -38,6 +38,8 @@ pub(super) struct Stage<'a> {
     round_trips: Vec<Vec<Option<Duration>>>,
     /// Whether each task has been abandoned.
     abandoned: Vec<Arc<AtomicBool>>,
+    /// How many of the [`NAMES`] the tasks use.
+    names: usize,
     /// The number of faults that have been injected.
     injected: usize,
     begun: Instant,
@@ -58,12 +60,14 @@ impl<'a> Stage<'a> {
             clients = join_all(clients.into_iter().map(Client::connected)).await;
         }
         let links = |round_trips: &Vec<Duration>| round_trips.iter().copied().map(Some).collect();
+        let last_name = scenario.tasks.iter().flat_map(|task| task.request.names()).max();
         let mut stage = Self {
             scenario,
             nodes,
             clients,
             round_trips: scenario.round_trips.iter().map(links).collect(),
             abandoned: Vec::new(),
+            names: last_name.map_or(0, |last| last + 1),
             injected: 0,
             begun: Instant::now(),
             log: Log::default(),
@@ -83,8 +87,7 @@ impl<'a> Stage<'a> {
 
     /// Reads the state of the lock keys on every node.
     pub(super) fn snapshot(&self) -> Snapshot<'_> {
-        let names = self.scenario.tasks.iter().map(|task| task.request.names().end).max();
-        let names = &NAMES[..names.unwrap_or_default()];
+        let names = &NAMES[..self.names];
         let state = |start: Option<&[u8]>| match start {
             None => Key::Free,
             Some(value) if value.starts_with(READ_LOCK_PREFIX.as_bytes()) => Key::Readers,
@@ -215,9 +218,14 @@ impl Runner {
 
     async fn call(&self, request: Request) {
         let index = self.log_call(request);
-        let result = self.acquire(request).await;
-        lock(&self.log)[index].reported_held = matches!(result, Err(Error::Held { .. }));
-        let mut guard = result.ok();
+        let result = match self.task.wait_for {
+            Some(limit) if self.task.cancels => {
+                timeout(limit, self.acquire(request, UNLIMITED)).await.ok()
+            }
+            limit => Some(self.acquire(request, limit.unwrap_or(UNLIMITED)).await),
+        };
+        lock(&self.log)[index].reported_held = matches!(result, Some(Err(Error::Held { .. })));
+        let mut guard = result.and_then(Result::ok);
         if let Some(guard) = &guard {
             let index_of = |name| NAMES.iter().position(|it| *it == name);
             let call = &mut lock(&self.log)[index];
@@ -257,14 +265,13 @@ impl Runner {
         log.len() - 1
     }
 
-    async fn acquire(&self, request: Request) -> Result<Guard, Error> {
-        let names = NAMES[request.names()].to_vec();
-        let wait_for = self.task.wait_for.unwrap_or(UNLIMITED);
+    async fn acquire(&self, request: Request, wait_for: Duration) -> Result<Guard, Error> {
+        let names: Vec<&str> = request.names().into_iter().map(|name| NAMES[name]).collect();
         let exclusive = match request {
-            Request::Read(_) => {
+            Request::Read(_) | Request::ReadPair(..) => {
                 return self.redlock.read(names).wait_for(wait_for).await.map(guard_of);
             }
-            Request::Write(_) | Request::AllOf(_) => self.redlock.lock(names),
+            Request::Write(_) | Request::AllOf(_) | Request::Pair(..) => self.redlock.lock(names),
             Request::AnyOf(_) => self.redlock.any_of(names),
         };
         let exclusive = exclusive.wait_for(wait_for);

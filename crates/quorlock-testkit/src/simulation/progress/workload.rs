@@ -20,6 +20,10 @@ pub(super) enum Workload {
     PermanentReader,
     /// One task keeps downgrading and retaking the lock, and only one writer ever waits for it.
     DowngradingHolder,
+    /// Calls for different pairs of names, most of which include the first name.
+    OverlappingSets,
+    /// More calls than one lock can serve, most of which their callers cancel after the same time.
+    CanceledWaits,
 }
 
 /// How a task uses its lock.
@@ -40,6 +44,8 @@ pub(super) struct Task {
     pub(super) request: Request,
     pub(super) style: Style,
     pub(super) wait_for: Option<Duration>,
+    /// Whether the task drops its call after `wait_for`, instead of passing that timeout to it.
+    pub(super) cancels: bool,
     /// The delay before the first call.
     pub(super) start: Duration,
     pub(super) hold: Duration,
@@ -61,6 +67,7 @@ impl Task {
             request,
             style: Style::Plain,
             wait_for: None,
+            cancels: false,
             start,
             hold,
             awaits_release: false,
@@ -96,6 +103,11 @@ impl Workload {
         }
     }
 
+    /// Draws a workload in which many calls want the same name.
+    pub(super) fn draw_popular(dice: &mut Dice) -> Self {
+        if dice.chance(0.5) { Self::OverlappingSets } else { Self::CanceledWaits }
+    }
+
     /// Returns the key under which the census counts episodes with this workload.
     pub(super) fn outcome(self) -> &'static str {
         match self {
@@ -105,6 +117,8 @@ impl Workload {
             Self::SeveralNames => "progress on several names",
             Self::PermanentReader => "progress with a permanent reader",
             Self::DowngradingHolder => "progress with a downgrading holder",
+            Self::OverlappingSets => "progress on overlapping sets",
+            Self::CanceledWaits => "progress with canceled waits",
         }
     }
 
@@ -115,11 +129,21 @@ impl Workload {
             return tasks;
         }
         let slots = 2 + dice.below(NAMES.len() - 1);
+        let cancels_after = (self == Self::CanceledWaits).then(|| dice.millis(500, 2_000));
+        let most = match self {
+            Self::CanceledWaits => 12,
+            Self::Slots | Self::OverlappingSets => 5,
+            _ => 2,
+        };
         for client in 0..clients {
-            let most = if self == Self::Slots { 5 } else { 2 };
             for _ in 0..=dice.below(most) {
                 let (request, style) = self.draw_request(slots, dice);
-                tasks.push(Task { style, ..Task::looping(client, request, hold, dice) });
+                let mut task = Task { style, ..Task::looping(client, request, hold, dice) };
+                if cancels_after.is_some() && dice.chance(0.9) {
+                    task.wait_for = cancels_after;
+                    task.cancels = true;
+                }
+                tasks.push(task);
             }
         }
         tasks
@@ -130,7 +154,11 @@ impl Workload {
         let soon = dice.millis(300, 1_500);
         let brief = dice.millis(0, 100);
         match self {
-            Self::Mutex | Self::ReadWrite | Self::Slots => Vec::new(),
+            Self::Mutex | Self::ReadWrite | Self::Slots | Self::CanceledWaits => Vec::new(),
+            // Calls that need this name must not keep other calls from the popular one.
+            Self::OverlappingSets => {
+                vec![Task::once(0, Request::Write(1), Duration::ZERO, dice.millis(500, 9_000))]
+            }
             Self::SeveralNames => vec![
                 Task::once(0, Request::Write(1), dice.millis(0, 2_000), dice.millis(500, 9_000)),
                 Task::once(1, Request::AllOf(2), soon, brief),
@@ -154,7 +182,13 @@ impl Workload {
         let exclusive = if dice.chance(0.2) { Style::Fenced } else { Style::Plain };
         match (self, dice.below(6)) {
             (Self::Slots, _) => (Request::AnyOf(slots), exclusive),
-            (Self::Mutex, _) | (Self::ReadWrite, 0 | 1) => (Request::Write(0), exclusive),
+            (Self::OverlappingSets, 0) => (Request::Write(0), exclusive),
+            (Self::OverlappingSets, 1) => (Request::Pair(1, 2 + dice.below(3)), exclusive),
+            (Self::OverlappingSets, 2) => (Request::ReadPair(0, 1 + dice.below(4)), Style::Plain),
+            (Self::OverlappingSets, _) => (Request::Pair(0, 1 + dice.below(4)), exclusive),
+            (Self::Mutex | Self::CanceledWaits, _) | (Self::ReadWrite, 0 | 1) => {
+                (Request::Write(0), exclusive)
+            }
             (Self::ReadWrite, 2) => (Request::Write(0), Style::Downgrading),
             (Self::ReadWrite, 3) => (Request::Write(0), Style::Alternating),
             (Self::PermanentReader, 0) => (Request::Write(0), Style::Plain),

@@ -31,7 +31,7 @@ use self::failure::acquire_error;
 use self::probe::{first_timeout, probe_if_slow};
 use self::retry_loop::wait_and_retry;
 use self::shared_read::{attempt_shared, has_joinable_lock};
-use self::split_vote::{reply_timeout, resolve_split_vote};
+use self::split_vote::{frozen_node_timeout, resolve_split_vote};
 use crate::error::Error;
 use crate::holders::Holder;
 use crate::lock::algorithm::AcquireFailure;
@@ -371,7 +371,8 @@ async fn try_any(client: &Arc<Client>, params: &LockParams) -> Result<Option<Gua
         Err(AcquireFailure::Denied { took, .. }) => took,
         Err(failure) => return Err(acquire_error(client, &default, failure, Duration::ZERO)),
     };
-    let end = saturating_add(client.nodes.clock.now(), reply_timeout(client, took, time_limit));
+    let end =
+        saturating_add(client.nodes.clock.now(), frozen_node_timeout(client, took, time_limit));
     // If the nodes do not report the holders in time, try every lock.
     let held = client.holders_by(&params.spec, end).await;
     let held = held.map(|holders| holders.by_quorum).unwrap_or_default();

@@ -28,7 +28,7 @@ pub(super) fn first_timeout(
     limit: WaitLimit,
     now: Instant,
 ) -> Duration {
-    let longest = client.nodes.reply_timeout(&params.spec);
+    let longest = client.nodes.adaptive_timeout(&params.spec);
     longest.min(limit.peek_left_without_quorum(now)).max(params.spec.time_limit)
 }
 

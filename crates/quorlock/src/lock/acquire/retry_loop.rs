@@ -9,7 +9,7 @@ use crate::lock::acquire::failure::{
     acquire_error, check_foreign_key, is_rejected, should_stop_retrying,
 };
 use crate::lock::acquire::last_try::last_try_or_error;
-use crate::lock::acquire::probe::{first_timeout, needs_probe, probe, probe_if_slow};
+use crate::lock::acquire::probe::{first_timeout, needs_probe, probe};
 use crate::lock::acquire::{LockParams, choose_slot, describe_call, finish_attempt, make_attempt};
 use crate::lock::algorithm::AcquireFailure;
 use crate::lock::client::Client;
@@ -51,9 +51,6 @@ pub(super) async fn wait_and_retry(
     let caller = describe_call(client, params, limit.started());
     let mut call = Call::new(client, params, &caller, limit, round_trip, first);
     // Rare and brief steps are boxed to keep the call small while it waits.
-    if call.pacing.is_untried {
-        Box::pin(call.probe_before_queueing()).await?;
-    }
     if !call.failure.is_denied()
         && let Some(guard) = Box::pin(call.get_past_stale_connections()).await
     {
@@ -134,27 +131,14 @@ impl<'a> Call<'a> {
         call
     }
 
-    /// Keeps a call that could not use its turn out of the queue, where others would wait for it.
-    async fn probe_before_queueing(&mut self) -> Result<(), Error> {
-        let Self { client, params, .. } = *self;
-        let start = self.now();
-        let timeout = self.next_timeout(start);
-        if let Err(failure) = client.unless_closed(probe_if_slow(client, params, timeout)).await? {
-            self.note_failure(failure, start, timeout);
-        }
-        Ok(())
-    }
-
     /// Repeats the first attempt if it has failed on stale connections. The wait timeout may be too
     /// short for the loop to get past them.
     async fn get_past_stale_connections(&mut self) -> Option<Guard> {
         let Self { client, params, .. } = *self;
         let timeout = params.spec.time_limit;
         let retry = StaleRetry { timeout, ..params.stale_retry(client) };
-        let again = || async {
-            probe_if_slow(client, params, timeout).await?;
-            attempt_again(client, params, None, false, timeout, client.nodes.clock.now()).await
-        };
+        let again =
+            || attempt_again(client, params, None, false, timeout, client.nodes.clock.now());
         match retry.after(self.take_failure(), again).await {
             Ok(guard) => return Some(guard),
             Err(failure) => self.failure = failure,
@@ -212,7 +196,7 @@ impl<'a> Call<'a> {
     async fn pause_without_quorum(&mut self, timing: &Timing) -> Result<(), Error> {
         // A call that keeps missing a quorum must not hold up the calls behind it. It regains its
         // position if it joins the queue again.
-        if self.has_failed_before || self.client.nodes.are_too_slow_for(&self.params.spec) {
+        if self.has_failed_before {
             self.waiter = None;
         }
         self.has_failed_before = true;
@@ -281,7 +265,7 @@ impl<'a> Call<'a> {
         let longest = if self.has_timed_out {
             nodes.timeout_when_slow(spec)
         } else {
-            nodes.reply_timeout(spec)
+            nodes.adaptive_timeout(spec)
         };
         let longest = longest.min(limit.peek_left_without_quorum(now)).max(spec.time_limit);
         // Near the end of the wait timeout, an attempt gets only the remaining time.

@@ -35,7 +35,7 @@ const MAX_DOUBLINGS: u32 = 5;
 
 /// How many round trips to wait for a node whose reply could show that another client holds the
 /// lock.
-const REPLY_TIMEOUT_ROUND_TRIPS: u32 = 8;
+const FROZEN_NODE_ROUND_TRIPS: u32 = 8;
 
 /// How long the keys of an undecided attempt normally remain, which is the longest default request
 /// timeout. If keys block every client for longer than this, the lock is treated as held.
@@ -137,7 +137,7 @@ pub(crate) async fn resolve_split_vote(
         }
         // Check the poll that was sent just before this attempt. Since the previous poll,
         // another client may have won the lock and already released it.
-        let limit = reply_timeout(client, None, params.spec.time_limit);
+        let limit = frozen_node_timeout(client, None, params.spec.time_limit);
         let end = saturating_add(clock.now(), limit);
         if read_occupancy(client, params, &mut poll, end).await?.is_held() {
             return Ok(None);
@@ -165,14 +165,14 @@ async fn back_off(
     };
     let clock = &client.nodes.clock;
     let time_limit = params.spec.time_limit;
-    let reply_timeout = reply_timeout(client, took, time_limit);
+    let poll_timeout = frozen_node_timeout(client, took, time_limit);
     // If the attempt timed out, it has already waited a full request timeout.
     let blocked_timeout = took.map_or(Duration::ZERO, |_| LONGEST_ATTEMPT.min(time_limit));
     let mut backoff = None;
     loop {
         let polled_at = clock.now();
         let occupancy =
-            read_occupancy(client, params, &mut undo, saturating_add(polled_at, reply_timeout))
+            read_occupancy(client, params, &mut undo, saturating_add(polled_at, poll_timeout))
                 .await?;
         if occupancy.is_held() {
             return Ok(None);
@@ -199,16 +199,14 @@ async fn back_off(
 
 /// Returns how long to wait for replies from nodes that may be frozen. `took` is the duration
 /// of the last round, if its replies decided it.
-pub(crate) fn reply_timeout(
+pub(crate) fn frozen_node_timeout(
     client: &Client,
     took: Option<Duration>,
     time_limit: Duration,
 ) -> Duration {
     match took.unwrap_or_else(|| client.round_trip.average()) {
         Duration::ZERO => time_limit,
-        expected => {
-            backoff_unit(expected).saturating_mul(REPLY_TIMEOUT_ROUND_TRIPS).min(time_limit)
-        }
+        expected => backoff_unit(expected).saturating_mul(FROZEN_NODE_ROUND_TRIPS).min(time_limit),
     }
 }
 

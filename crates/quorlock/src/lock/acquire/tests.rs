@@ -237,7 +237,7 @@ async fn g7_the_holders_are_queried_around_the_last_try_for_one_request_timeout_
     nodes[0].plan(Verb::Acquire, [DENIES]);
     nodes[0].plan(Verb::Undo, [occupied()]);
     assert!(matches!(timed(lock(&client, &waiting(0))).await, (100, Err(Error::Held { .. }))));
-    assert_eq!(reply_timeout(&client, None, 50 * MS), 50 * MS);
+    assert_eq!(frozen_node_timeout(&client, None, 50 * MS), 50 * MS);
 }
 
 #[tokio::test(start_paused = true)]

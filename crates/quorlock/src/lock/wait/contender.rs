@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::lock::wait::local_queue::{Admit, LocalEntry};
+use crate::lock::wait::name_queue::NameEntry;
 use crate::lock::wait::node_queue::NodeEntry;
 use crate::lock::wait::poller::Poller;
 use crate::lock::wait::position::Position;
@@ -44,6 +45,7 @@ pub(super) struct Contender<'a> {
     intent: WriterIntent<'a>,
     priority: Priority<'a>,
     entry: NodeEntry<'a>,
+    name: NameEntry<'a>,
     watch: Watch<'a>,
     poller: Poller,
     backoff: Backoff,
@@ -74,6 +76,7 @@ impl<'a> Contender<'a> {
             intent: WriterIntent::new(caller),
             priority: Priority::new(caller),
             entry: NodeEntry::new(caller, local.number()),
+            name: NameEntry::new(caller),
             watch: Watch::new(caller),
             poller: Poller::default(),
             backoff: Backoff::new(local.had_remote_waiters()),
@@ -137,11 +140,15 @@ impl<'a> Contender<'a> {
                     return self.attempt(None);
                 }
             }
-            if self.entry.is_near_front() {
+            let follows_until = self.name.follows_until();
+            if self.entry.is_near_front() && follows_until.is_none() {
                 self.priority.check_if_due(local);
             }
             let decided_at = caller.now();
             let wake = match self.entry.position() {
+                Position::Front | Position::NoQueue if follows_until.is_some() => {
+                    self.follow(local)
+                }
                 Position::Front => self.contend(local, true, timing).await,
                 Position::NoQueue if is_oldest => self.contend(local, false, timing).await,
                 Position::Behind | Position::NoQueue => self.stand_back(),
@@ -151,13 +158,14 @@ impl<'a> Contender<'a> {
                 return wake;
             }
             // A pause that has ended since the decision must still wake the call.
-            let pause_end = self.pause_end.filter(|end| *end > decided_at);
+            let pause_end = follows_until.or(self.pause_end).filter(|end| *end > decided_at);
             let timer = pause_end.map_or(self.refresh_at, |end| end.min(self.refresh_at));
             tokio::select! {
                 biased;
                 () = local.changed() => {}
                 () = self.entry.changed() => {}
                 () = self.watch.changed() => {}
+                () = self.name.changed() => {}
                 () = caller.sleep_until(Some(timer)) => {}
             }
         }
@@ -210,8 +218,16 @@ impl<'a> Contender<'a> {
         }
     }
 
+    /// Leaves the watching to an older call of this handle, which needs the same held name.
+    fn follow(&mut self, local: &LocalEntry<'_>) -> Option<Wake> {
+        local.note_reason_to_wait(self.caller.after(ENTRY_TTL));
+        self.watch.stop();
+        None
+    }
+
     /// Stops everything that only a call at the front may do.
     fn stand_back(&mut self) -> Option<Wake> {
+        self.name.dismiss();
         self.intent.withdraw();
         self.watch.reset();
         self.backoff.reset();
@@ -263,6 +279,7 @@ impl<'a> Contender<'a> {
                 free = locks;
             }
             Sight::NoNotifications => {
+                self.name.dismiss();
                 if let Some(pause) = self.poller.pause_for_writer(self.caller, timing).await {
                     self.is_attempt_due = false;
                     local.note_reason_to_wait(self.caller.after(ENTRY_TTL));
@@ -283,7 +300,8 @@ impl<'a> Contender<'a> {
                 let should_report = obstacles.has_foreign_key && timing.is_untried;
                 self.note_obstacles(local, &obstacles);
                 if !self.is_attempt_due && !should_report {
-                    return None;
+                    let has_to_follow = self.name.note_blocked(&self.watch);
+                    return has_to_follow.then_some(Wake::Refresh);
                 }
             }
             Sight::Unknown if self.is_attempt_due => {}

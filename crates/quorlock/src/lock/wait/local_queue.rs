@@ -210,6 +210,12 @@ impl LocalEntry<'_> {
         self.with(|queue| queue.admit_readers(self.order, admit));
     }
 
+    /// Lets the first call that is at least `margin` younger than this one make an attempt.
+    pub(crate) fn admit_younger(&self, margin: Duration) {
+        let (started, _) = self.order;
+        self.with(|queue| queue.admit_from(saturating_add(started, margin)));
+    }
+
     /// Gives the `free` locks of an `any_of` call to the next calls of this handle.
     pub(crate) fn assign(&self, free: &[usize], now: Instant) {
         self.with(|queue| queue.assign(self.order, free, now));

@@ -15,7 +15,8 @@
 //!
 //! Consecutive readers are at the front together. A writer at the front also keeps new readers
 //! from joining the current ones (`writer_intent.rs`). An `any_of` call at the front assigns the
-//! free locks that it does not need to the calls behind it.
+//! free locks that it does not need to the calls behind it. If calls for different sets of names are
+//! waiting for the same held name, only one of them per handle watches it (`name_queue.rs`).
 //!
 //! If the nodes cannot store the queue, step 2 is skipped. The oldest calls of all handles then
 //! compete with random delays, and a call that has waited for a while claims priority
@@ -26,6 +27,7 @@
 
 mod contender;
 pub(crate) mod local_queue;
+mod name_queue;
 mod node_queue;
 mod poller;
 mod position;
@@ -37,10 +39,16 @@ pub(crate) mod waiter_keys;
 mod watch;
 mod writer_intent;
 
+use std::time::Instant;
+
 use self::contender::{Contender, Wake};
 use self::local_queue::{Admit, LocalEntry, Turn};
 use self::timing::{Timing, node_timeout};
 use self::waiter_keys::Caller;
+
+/// How many round trips a call needs from the start of its turn: to join the nodes' queue, to look at
+/// the lock, and to acquire it.
+const TURN_ROUND_TRIPS: u32 = 3;
 
 /// A call that is waiting for a lock. Dropping it removes the call from the queues.
 pub(crate) struct Waiter<'a> {
@@ -48,6 +56,8 @@ pub(crate) struct Waiter<'a> {
     /// The state of steps 2 and 3. It is boxed to keep the calls in step 1 small.
     contender: Option<Box<Contender<'a>>>,
     local_entry: LocalEntry<'a>,
+    /// When the current wait times out. A call that is dropped before then has been canceled.
+    waits_until: Option<Instant>,
     /// This is dropped last, because dropping the other fields wakes tasks.
     _let_run: LetRun<'a>,
 }
@@ -67,7 +77,7 @@ impl<'a> Waiter<'a> {
     pub(crate) fn new(caller: &'a Caller<'a>) -> Self {
         let Caller { queues, queue, locks, spec, started, .. } = *caller;
         let local_entry = queues.join(queue, locks.len(), spec.access, started, caller.now());
-        Self { caller, contender: None, local_entry, _let_run: LetRun(caller) }
+        Self { caller, contender: None, local_entry, waits_until: None, _let_run: LetRun(caller) }
     }
 
     /// Waits until the call should make its next attempt. For an `any_of` call, returns the index of
@@ -81,9 +91,10 @@ impl<'a> Waiter<'a> {
     ) -> Option<usize> {
         let caller = self.caller;
         let local = &mut self.local_entry;
-        loop {
+        self.waits_until = Some(timing.latest);
+        let free = loop {
             let is_oldest = match local.refresh(caller.now()) {
-                Turn::Admitted => return None,
+                Turn::Admitted => break None,
                 Turn::Behind { until } => {
                     // An older call may have displaced this one, and must not wait for it.
                     self.contender = None;
@@ -103,7 +114,7 @@ impl<'a> Waiter<'a> {
                 if denied_by.is_some() {
                     pause_while_slow(caller, timing).await;
                 }
-                return None;
+                break None;
             }
             let new = || Box::new(Contender::new(caller, local));
             let contender = self.contender.get_or_insert_with(new);
@@ -115,9 +126,11 @@ impl<'a> Waiter<'a> {
                 if caller.is_reader() {
                     local.admit_readers(Admit::Adjacent);
                 }
-                return free;
+                break free;
             }
-        }
+        };
+        self.waits_until = None;
+        free
     }
 }
 
@@ -133,10 +146,18 @@ async fn pause_while_slow(caller: &Caller<'_>, timing: &Timing) {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        if let Some(contender) = &self.contender
-            && let Some(started) = self.local_entry.successor_started()
-        {
-            contender.announce_successor(self.caller.now().saturating_duration_since(started));
+        let Some(contender) = &self.contender else { return };
+        let now = self.caller.now();
+        let is_canceled = self.waits_until.is_some_and(|until| now < until);
+        if is_canceled {
+            // Under overload, the next calls are canceled before their turns are over too, which would
+            // leave the lock free. So a call that probably has enough time left makes the last attempt
+            // that this one would have made with `wait_for`.
+            let turn = self.caller.backoff_unit().saturating_mul(TURN_ROUND_TRIPS);
+            self.local_entry.admit_younger(turn);
+        }
+        if let Some(started) = self.local_entry.successor_started() {
+            contender.announce_successor(now.saturating_duration_since(started));
         }
     }
 }

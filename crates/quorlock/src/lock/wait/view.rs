@@ -31,6 +31,8 @@ pub(super) struct Reading {
     pub(super) has_readers: bool,
     /// Whether any key is held by something other than readers.
     pub(super) has_writer: bool,
+    /// For each key, whether it is a writer's lock or writer-intent key.
+    writers: Vec<bool>,
 }
 
 impl Reading {
@@ -54,7 +56,9 @@ impl Reading {
     fn new(locks: Vec<Found>, found: &[Found]) -> Self {
         let has_readers = found.iter().any(Found::has_readers);
         let has_writer = found.iter().any(|found| *found != Found::Free && !found.has_readers());
-        Self { locks, has_readers, has_writer }
+        let expires = |found: &Found| matches!(found, Found::Held { left: Some(_), .. });
+        let writers = found.iter().map(|found| expires(found) && !found.has_readers()).collect();
+        Self { locks, has_readers, has_writer, writers }
     }
 
     /// Returns the held lock that expires first, or `Free` if none is held.
@@ -124,6 +128,24 @@ pub(super) fn conclude(views: &[NodeView], watched: usize, locks: usize, needed:
     })
 }
 
+/// Returns whether writers keep a call that needs `needed` nodes from the key with this index, or
+/// `None` if too few nodes have replied to tell.
+pub(super) fn has_writer(views: &[NodeView], key: usize, needed: usize) -> Option<bool> {
+    let mut held = 0;
+    let mut free = 0;
+    for view in views {
+        if let NodeView::Read(reading) = view {
+            let is_held = reading.writers.get(key) == Some(&true);
+            held += usize::from(is_held);
+            free += usize::from(!is_held);
+        }
+    }
+    if held > views.len() - needed {
+        return Some(true);
+    }
+    (free >= needed).then_some(false)
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -162,6 +184,15 @@ mod tests {
     fn an_unreachable_node_might_grant_the_lock_to_another_client() {
         assert!(is_decisive(&[read("x"), read("x"), Unavailable]));
         assert!(!is_decisive(&[read("x"), read("-"), Unavailable]));
+    }
+
+    #[test]
+    fn a_key_has_a_writer_only_if_the_other_nodes_cannot_form_a_quorum() {
+        let views = [read("x--"), read("xx-"), Unknown];
+        assert_eq!(
+            [0, 1, 2].map(|key| has_writer(&views, key, 2)),
+            [Some(true), None, Some(false)]
+        );
     }
 
     #[test]

@@ -11,7 +11,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use crate::lock::wait::timing::node_timeout;
-use crate::lock::wait::view::{NodeView, Reading, Sight, conclude};
+use crate::lock::wait::view::{NodeView, Reading, Sight, conclude, has_writer};
 use crate::lock::wait::waiter_keys::Caller;
 use crate::quorum::message::writer_intent_key;
 use crate::quorum::node::{Found, KeyWatch};
@@ -139,6 +139,16 @@ impl<'a> Watch<'a> {
     pub(super) fn sight(&self) -> Sight {
         let Caller { spec, locks, nodes, .. } = self.caller;
         conclude(&self.views, self.watched.len(), locks.len(), spec.fencing.needed(nodes.quorum()))
+    }
+
+    pub(super) fn keys(&self) -> &[Name] {
+        &self.keys
+    }
+
+    /// Returns whether a writer has the one of the [`keys`](Self::keys) with this index, if that is known.
+    pub(super) fn has_writer(&self, key: usize) -> Option<bool> {
+        let Caller { spec, nodes, .. } = self.caller;
+        has_writer(&self.views, key, spec.fencing.needed(nodes.quorum()))
     }
 
     /// Returns whether all nodes have had time to reply, and yet the call cannot tell that it is

@@ -30,7 +30,7 @@ pub(crate) enum Turn {
     /// The call is not the oldest, but it is an `any_of` call that talks to the nodes too.
     AmongTheOldest,
     /// The call may make one attempt, because it is a reader that can share the lock with the oldest
-    /// call, or because the queue is stalled.
+    /// call, because the queue is stalled, or because an older call was canceled during its turn.
     Admitted,
     /// The call has to wait. At `until`, the oldest call's entry may expire or the queue may stall.
     Behind {
@@ -272,6 +272,14 @@ impl Queue {
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// Admits the first call that began at `started` or later.
+    pub(super) fn admit_from(&mut self, started: Instant) {
+        if let Some((_, call)) = self.calls.range_mut((started, 0)..).next() {
+            call.is_admitted = true;
+            call.wake(&mut self.to_wake);
         }
     }
 
