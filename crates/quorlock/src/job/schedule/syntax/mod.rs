@@ -216,9 +216,20 @@ fn explain_seconds(seconds: &str, rest: &[&str], zone: &str) -> String {
     let problem = "found 6 fields instead of five";
     if seconds.parse::<u8>().is_ok() {
         let schedule = format!("{zone}{}", rest.join(" "));
-        return format!("{problem}; a schedule has no seconds, so use {schedule:?}");
+        let caution = if rest.last().is_some_and(|it| has_weekday_number(it)) {
+            ", but check the weekday: 1 is Monday here, and Sunday in Quartz and the `cron` crate"
+        } else {
+            ""
+        };
+        return format!("{problem}; a schedule has no seconds, so use {schedule:?}{caution}");
     }
     format!("{problem}; {SHORT_INTERVALS}")
+}
+
+/// Returns whether a weekday field gives any day by its number, as `2-6` and `MON-6` do, but `MON#2`
+/// does not.
+fn has_weekday_number(field: &str) -> bool {
+    field.split([',', '-']).any(|day| day.starts_with(|char: char| char.is_ascii_digit()))
 }
 
 fn is_cron(words: &[&str]) -> bool {
@@ -310,6 +321,16 @@ pub fn restore_zone(name: &str) -> Result<TimeZone, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_hint_for_six_fields_warns_about_a_numeric_weekday() {
+        for (weekday, warns) in
+            [("2-6", true), ("MON,7", true), ("6L", true), ("*", false), ("MON#2", false)]
+        {
+            let hint = explain_seconds("0", &["0", "9", "*", "*", weekday], "");
+            assert_eq!(hint.contains("check the weekday"), warns, "{hint}");
+        }
+    }
 
     #[test]
     fn an_error_names_the_field_and_gives_examples() {
