@@ -45,9 +45,9 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The timeout is 90 seconds because **a server that has just started refuses locks for its first
-//! minute**, in case it has forgotten some. With a shorter timeout, the call fails with
-//! [`Error::Quarantined`]. For [local development](concepts#develop-locally), the URL
+//! The timeout is 90 seconds because **a server that has restarted refuses locks for up to a minute
+//! after the first client connects**, in case it has forgotten some. With a shorter timeout, the call
+//! fails with [`Error::Quarantined`]. For [local development](concepts#develop-locally), the URL
 //! `redis://127.0.0.1?quarantine=off` skips that wait, but lets a restart give a lock to two
 //! clients.
 //!
@@ -311,7 +311,7 @@ pages! {
 #[cfg(doc)]
 pub mod manual {
     pages! {
-        /// Performance, other tools and libraries, and how to migrate from them.
+        /// Performance, and how other tools and libraries compare.
         alternatives = "alternatives.md";
         /// The subcommands, configuration and exit statuses of the `quorlock` CLI.
         command = "command.md";
@@ -327,6 +327,8 @@ pub mod manual {
         library = "library.md";
         /// Monitoring, restarting, replacing and adding servers.
         maintenance = "maintenance.md";
+        /// Replacing a hand-written lock or another library.
+        migration = "migration.md";
         /// Settings, URLs, timeouts, keys, limits and metrics.
         reference = "reference.md";
         /// Keeping locks on Sentinel or Redis Cluster.

@@ -11,6 +11,7 @@ mod in_memory;
 mod job_lookups;
 mod lease_transfer;
 mod migration;
+mod migration_page;
 mod node_log;
 mod observers;
 mod run;
