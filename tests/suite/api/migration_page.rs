@@ -247,7 +247,7 @@ async fn cost(lock: Lock, old_ttl: Duration, situation: Situation) -> Cost {
     competing.abort();
     let stopped = holder.finished.get().or_else(|| holder.ended.get());
     // Work that has crashed or hangs does nothing useful, and cannot overlap.
-    let stopped = length.and(stopped.copied()).unwrap_or(started);
+    let stopped = stopped.filter(|_| length.is_some()).copied().unwrap_or(started);
     let rival_started = rival.started.get().copied().unwrap_or(give_up_at);
     Cost {
         is_unfinished: holder.finished.get().is_none(),

@@ -30,6 +30,8 @@ use crate::unix::{SetupStep, close_stdin_and_stdout, prepare, reap_all, set_vari
 /// to reap the supervisor, and in some containers it does not. The supervisor takes this long only
 /// if a node is unresponsive.
 const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a signal may take to arrive from the thread that waits for it, on systems other than Linux.
+const SIGNAL_THREAD_DELAY: Duration = Duration::from_millis(20);
 /// How messages refer to the supervisor.
 const SUPERVISOR: &str = "the process that renews it (`ql-keeper`)";
 /// If the launcher's alarm is more than this late, the launcher was paused too, so the supervisor
@@ -127,7 +129,7 @@ impl Launcher {
                         signals::stop();
                         self.supervisor.send(&Notice::Resumed);
                     }
-                    Some(Report::Exited) => self.report_pending_signals(),
+                    Some(Report::Exited) => self.report_pending_signals().await,
                     Some(Report::Finished) => {
                         under_lock = None;
                         consequence = "after the command finished, so its exit status is unknown";
@@ -162,7 +164,10 @@ impl Launcher {
         }
     }
 
-    fn report_pending_signals(&mut self) {
+    async fn report_pending_signals(&mut self) {
+        if cfg!(not(linux)) {
+            tokio::time::sleep(SIGNAL_THREAD_DELAY).await;
+        }
         while let Some(received) = self.signals.pending() {
             self.supervisor.send(&Notice::Signal(received));
         }

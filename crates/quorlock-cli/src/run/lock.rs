@@ -1,5 +1,6 @@
 //! Acquires the supervisor's lock and publishes its deadline.
 
+use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 use std::time::{Duration, Instant};
@@ -92,7 +93,7 @@ pub(crate) async fn acquire_in_time(
             biased;
             acquired = acquire_unless_done(redlock, args, node_timeout, &mut policy) => return acquired,
             () = events.wait_for(|last| matches!(last, LockEvent::Denied)) => {}
-            () = until_queued(redlock, events), if was_held => {}
+            () = until_queued(redlock, args, events), if was_held => {}
         }
         was_held = true;
         let start = Instant::now();
@@ -108,13 +109,20 @@ pub(crate) async fn acquire_in_time(
     }
 }
 
-/// Waits until the nodes have a quorum, although the current call has made no attempt. A handle that
-/// has recently found the lock held joins its queue directly, so no denial ends the outage.
-async fn until_queued(redlock: &Redlock, events: &EventWatcher) {
+/// Waits until a quorum reports a holder, although the current call has made no attempt.
+///
+/// A handle that has recently found the lock held joins its queue directly. It then emits no `Denied`
+/// event, which would show that an outage is over.
+async fn until_queued(redlock: &Redlock, args: &RunArgs, events: &EventWatcher) {
     let later_events = events.subscribe();
     loop {
         sleep(QUORUM_POLL_INTERVAL).await;
-        if redlock.has_quorum() && matches!(later_events.has_changed(), Ok(false)) {
+        let holders = redlock.holders(args.locks().concat()).await;
+        if later_events.has_changed().unwrap_or(true) {
+            // The call is making attempts, so their events tell what happens next.
+            return pending().await;
+        }
+        if holders.is_ok_and(|it| !it.by_quorum.is_empty()) {
             return;
         }
     }

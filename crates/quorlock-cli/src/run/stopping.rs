@@ -165,7 +165,7 @@ impl StopState {
         now: Duration,
     ) -> Vec<Pid> {
         if self.quiet_until().is_some_and(|end| end <= now) {
-            self.keep_signals(|signal| !has_other_meanings(signal));
+            self.retain_signals(|signal| !has_other_meanings(signal));
         }
         // A new process may get the ID of an orphan that has exited.
         let current: HashSet<_> = orphans.iter().collect();
@@ -206,8 +206,8 @@ impl StopState {
         self.waiting_since.map(|since| since + QUIET_WAIT)
     }
 
-    /// Forgets that any signal has reached the orphans, unless it `still_counts`.
-    fn keep_signals(&mut self, still_counts: impl Fn(Signal) -> bool) {
+    /// Remembers a signal that has reached the orphans only if it `still_counts`.
+    fn retain_signals(&mut self, still_counts: impl Fn(Signal) -> bool) {
         self.group_signals.retain(|(signal, _)| still_counts(*signal));
         self.asked.retain(|_, signal| still_counts(*signal));
     }
@@ -226,7 +226,7 @@ impl StopState {
         self.is_unambiguous |= !delivery.is_ambiguous();
         self.request = Some(delivery.signal);
         // A process may have survived a different request, such as a SIGHUP that it took for a reload.
-        self.keep_signals(|signal| signal == Signal::TERM || signal == delivery.signal);
+        self.retain_signals(|signal| signal == Signal::TERM || signal == delivery.signal);
         if !was_waiting && self.orphan_policy() == OrphanPolicy::Wait {
             self.waiting_since = Some(now);
             self.is_wait_explained = false;

@@ -157,8 +157,8 @@ impl Watch<'_> {
         }
     }
 
-    /// Lets the rules know that the command has exited, once they know every request that may have
-    /// caused that. Until then, returns when to stop waiting for the launcher.
+    /// Records the command's exit once the launcher has reported all earlier signals, any of which may
+    /// have caused it. Until then, returns when to stop waiting for the launcher.
     fn accept_exit(&mut self) -> Option<Duration> {
         let exit = self.children.exit.filter(|_| self.shutdown.command.is_none())?;
         let now = boot_time();
@@ -192,7 +192,7 @@ impl Watch<'_> {
         Some(boot_time() + ADOPTION_POLL)
     }
 
-    /// Moves this process out of the job's process group, where it is only on Linux.
+    /// Moves this process out of the job's process group, which it shares only on Linux.
     ///
     /// It then survives the SIGKILL that `timeout -k` or supervisord sends to that group, and can
     /// terminate the orphans in other groups. Before version 1.9.13, sudo also discards the signals
@@ -331,8 +331,9 @@ impl Watch<'_> {
         let Some(delivery) = self.delivery(received, false) else { return };
         self.stop.record(delivery, boot_time());
         self.children.signal(delivery.signal);
-        if self.has_left_group {
-            // A group signal, such as Ctrl-Z, now looks like one for the launcher alone.
+        // Outside the group, this process learns of the keyboard and of `fg` only from the launcher.
+        let is_job_control = matches!(delivery.signal, Signal::TSTP | Signal::CONT);
+        if self.has_left_group && (is_job_control || delivery.sender == Sender::Terminal) {
             self.repeat_for_own_group(Delivery { is_to_group: true, ..delivery });
         }
     }
@@ -373,6 +374,8 @@ impl Watch<'_> {
         if was_running && self.children.exit.is_some() {
             self.listener.report(Report::Exited);
             self.relay.expect_last_reports(boot_time());
+            // The launcher cannot reply if it has stopped with the command.
+            self.listener.continued();
         }
         self.shutdown.is_empty
     }

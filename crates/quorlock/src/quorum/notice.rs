@@ -24,10 +24,11 @@ impl QueueId {
         Self(hashes.fold(0, u64::wrapping_add))
     }
 
-    /// Returns the local queue of the calls that need several keys, and are waiting for `key`.
-    pub(crate) fn for_name(key: &Name, access: Access) -> Self {
+    /// Returns the local queue of the calls that need several keys, and are waiting for `key`. They
+    /// must agree on when it is free, which depends on `access` and on how many nodes are `needed`.
+    pub(crate) fn for_name(key: &Name, access: Access, needed: usize) -> Self {
         // No lock has an empty key, so this differs from the ID of every lock's queue.
-        Self(hash([&[][..], &[access as u8], key.as_bytes()]))
+        Self(hash([&[][..], &[access as u8], &needed.to_be_bytes(), key.as_bytes()]))
     }
 
     /// Returns the `KEYS` of `queue.lua` for the queue of a request for `keys`.

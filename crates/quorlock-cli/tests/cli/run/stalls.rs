@@ -65,6 +65,18 @@ fn an_outage_does_not_restart_the_wait_for_a_held_lock() {
 }
 
 #[test]
+fn the_wait_for_the_nodes_ends_if_they_become_slow_while_the_lock_is_held() {
+    let nodes = Nodes::proxied(3);
+    nodes.query(&["SET", "a", "other", "PX", "60000"]);
+    let mut run = Started::new(nodes.script("--wait-for-nodes 2s a", "true").stderr(Stdio::null()));
+    let no_keys = redis::Value::Array(Vec::new());
+    let queues = || nodes.query(&["KEYS", "quorlock:queue:*"]);
+    until("the job is waiting", || queues().into_iter().find(|keys| *keys != no_keys));
+    nodes.set_round_trip(Duration::from_millis(800));
+    assert_eq!(run.wait().code(), Some(69));
+}
+
+#[test]
 fn distant_nodes_can_be_inspected_with_a_longer_time_limit() {
     let nodes = Nodes::proxied(3);
     nodes.set_round_trip(Duration::from_millis(800));

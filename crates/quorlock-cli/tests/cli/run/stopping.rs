@@ -256,6 +256,18 @@ fn a_process_that_is_orphaned_during_the_wait_promptly_gets_its_sigterm() {
     job.finish();
 }
 
+#[test]
+#[cfg(linux)]
+fn a_signal_for_the_launcher_does_not_reach_the_commands_own_group_during_the_wait() {
+    let mut job = Job::start(Nodes::shared(), "stop-usr1", "exec setsid xargs -a /dev/null WORKER");
+    job.stop(Stop::Launcher(Signal::TERM));
+    job.wait_for("got TERM");
+    job.stop(Stop::Launcher(Signal::USR1));
+    job.wait_for("waiting: ");
+    job.finish();
+    assert_eq!(job.signals(), "TERM");
+}
+
 /// This is what `timeout -k` and supervisord's `stopasgroup` do.
 #[test]
 #[cfg(linux)]

@@ -91,7 +91,8 @@ impl<'a> NameEntry<'a> {
         let caller = self.caller;
         let mut keys = watch.keys().iter().enumerate();
         let (key, name) = keys.find(|(index, _)| watch.has_writer(*index) == Some(true))?;
-        let id = QueueId::for_name(name, caller.spec.access);
+        let needed = caller.spec.fencing.needed(caller.nodes.quorum());
+        let id = QueueId::for_name(name, caller.spec.access, needed);
         // Every call joins as a reader, because only readers can be admitted together.
         let entry = caller.queues.join(id, 1, Access::Shared, caller.started, caller.now());
         Some(Queued { key, entry })

@@ -128,8 +128,8 @@ pub(super) fn conclude(views: &[NodeView], watched: usize, locks: usize, needed:
     })
 }
 
-/// Returns whether writers keep a call that needs `needed` nodes from the key with this index, or
-/// `None` if too few nodes have replied to tell.
+/// Returns whether writers hold the key with this index on enough nodes to block a call that needs
+/// `needed` of them. Returns `None` if too few nodes have replied to tell.
 pub(super) fn has_writer(views: &[NodeView], key: usize, needed: usize) -> Option<bool> {
     let mut held = 0;
     let mut free = 0;

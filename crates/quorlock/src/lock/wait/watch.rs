@@ -145,7 +145,7 @@ impl<'a> Watch<'a> {
         &self.keys
     }
 
-    /// Returns whether a writer has the one of the [`keys`](Self::keys) with this index, if that is known.
+    /// Returns whether a writer holds `keys()[key]`, if enough nodes have replied to tell.
     pub(super) fn has_writer(&self, key: usize) -> Option<bool> {
         let Caller { spec, nodes, .. } = self.caller;
         has_writer(&self.views, key, spec.fencing.needed(nodes.quorum()))
