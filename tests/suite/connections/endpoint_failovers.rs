@@ -320,12 +320,12 @@ async fn a_lock_survives_if_its_address_moves_to_a_replica_that_is_then_promoted
 
 /// Each rejected renewal outdates the check of the former primary, which must not be repeated.
 #[tokio::test(start_paused = true)]
-async fn a_lock_survives_a_small_clusters_failover_with_a_ttl_of_thirty_round_trips() {
+async fn a_lock_survives_a_small_clusters_failover_on_a_slow_network() {
     let cell = Cell::new(URLS[0], Mode::Cluster, Some("MOVED 1 new:6379")).await;
     let guard = cell.redlock.lock("a").await.unwrap();
     cell.net.add("new", cell.new.clone());
     for host in ["endpoint", "new"] {
-        cell.net.relay(host).slow(160 * MS);
+        cell.net.relay(host).slow(230 * MS);
     }
     sleep(3 * SECOND).await;
     cell.demote();
