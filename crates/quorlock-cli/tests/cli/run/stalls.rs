@@ -72,7 +72,8 @@ fn the_wait_for_the_nodes_ends_if_they_become_slow_while_the_lock_is_held() {
     let no_keys = redis::Value::Array(Vec::new());
     let queues = || nodes.query(&["KEYS", "quorlock:queue:*"]);
     until("the job is waiting", || queues().into_iter().find(|keys| *keys != no_keys));
-    nodes.set_round_trip(Duration::from_millis(800));
+    // At up to one second, the queue's replies arrive in time, and the job keeps waiting for the holder.
+    nodes.set_round_trip(Duration::from_millis(1_200));
     assert_eq!(run.wait().code(), Some(69));
 }
 
