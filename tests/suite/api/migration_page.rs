@@ -1,4 +1,4 @@
-//! Runs the code of `docs/migration.md` beside the hand-written lock that it replaces.
+//! Runs the code of `docs/migration.md` alongside the hand-written lock that it replaces.
 //!
 //! In each situation, the new code must do as well, or the page must state the difference.
 

@@ -112,7 +112,7 @@ pub(crate) async fn acquire_in_time(
 /// Waits until a quorum reports a holder, although the current call has made no attempt.
 ///
 /// A handle that has recently found the lock held joins its queue directly. It then emits no `Denied`
-/// event, which would show that an outage is over.
+/// event, which would show that an outage has ended.
 async fn until_queued(redlock: &Redlock, args: &RunArgs, events: &EventWatcher) {
     let later_events = events.subscribe();
     loop {

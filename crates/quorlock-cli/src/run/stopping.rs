@@ -37,7 +37,7 @@ const FORWARD_DELAY: Duration = Duration::from_millis(20);
 /// How long the launcher may take to report a signal on a busy host.
 pub(crate) const REPORT_WINDOW: Duration = Duration::from_millis(500);
 /// How long the command's exit waits for the launcher's last reports. The launcher normally replies
-/// at once, but cannot do so while it is stopped.
+/// immediately, but cannot do so while it is stopped.
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A signal for the command, and the circumstances in which it arrived.
@@ -305,7 +305,7 @@ impl Relay {
         self.last_reports_due = None;
     }
 
-    /// Returns until when to wait for the launcher's last reports, or `None` if that wait is over.
+    /// Returns until when to wait for the launcher's last reports, or `None` if that wait has ended.
     pub(crate) fn expects_reports_until(&self, now: Duration) -> Option<Duration> {
         self.last_reports_due.filter(|due| now < *due)
     }

@@ -150,7 +150,7 @@ impl Drop for Waiter<'_> {
         let now = self.caller.now();
         let is_canceled = self.waits_until.is_some_and(|until| now < until);
         if is_canceled {
-            // Under overload, the next calls are canceled before their turns are over too, which would
+            // Under overload, the next calls are canceled before their turns end too, which would
             // leave the lock free. So a call that probably has enough time left makes the last attempt
             // that this one would have made with `wait_for`.
             let turn = self.caller.backoff_unit().saturating_mul(TURN_ROUND_TRIPS);
