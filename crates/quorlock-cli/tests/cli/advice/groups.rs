@@ -51,9 +51,9 @@ impl Client {
     }
 
     /// Runs a job, which must succeed, and returns what `quorlock` has printed.
-    async fn run_job(&self) -> String {
-        let mut command =
-            self.command(&["run", "--wait-for-nodes", "60s", "a", "--", "/bin/sh", "-c", ":"]);
+    async fn run_job(&self, options: &[&str]) -> String {
+        let mut command = self.command(&["run", "--wait-for-nodes", "60s"]);
+        command.args(options).args(["a", "--", "/bin/sh", "-c", ":"]);
         let output = spawn_blocking(move || command.output().unwrap()).await.unwrap();
         assert!(output.status.success(), "{output:?}");
         text(&output)
@@ -86,7 +86,7 @@ async fn locks_resume_after_dead_sentinels_and_an_excessive_quorum_are_removed()
     assert_eq!(fix, "set the `quorum` of the group to 2 on every sentinel");
     follow(&format!("SENTINEL SET {NAME} quorum 2"), running).await;
     client.await_finding("sentinel-quorum", false).await;
-    client.run_job().await;
+    client.run_job(&[]).await;
 }
 
 #[tokio::test]
@@ -134,7 +134,7 @@ async fn locks_outlast_another_shard_and_its_dead_member_after_the_advice() {
     dead.crash().await.unwrap();
     follow(&client.await_finding("witness-down", true).await, running).await;
     client.await_finding("witness-down", false).await;
-    client.run_job().await;
+    client.run_job(&[]).await;
 }
 
 #[tokio::test]
@@ -154,14 +154,14 @@ async fn a_cluster_works_wherever_its_members_can_be_reached() {
     {
         sleep(Duration::from_millis(100)).await;
     }
-    client.run_job().await;
+    client.run_job(&[]).await;
     assert!(finding(&client.doctor().await, "announced").is_none());
 
     follow("CONFIG SET cluster-announce-port 1", [owner]).await;
     assert!(client.await_finding("unreachable", true).await.contains("`cluster-announce-port`"));
     follow(&format!("CONFIG SET cluster-announce-port {}", owner.addr().port()), [owner]).await;
     client.await_finding("unreachable", false).await;
-    client.run_job().await;
+    client.run_job(&[]).await;
 }
 
 #[tokio::test]
@@ -174,5 +174,7 @@ async fn cluster_members_are_reported_only_if_their_version_is_old() {
     let client = Client::new(group.url());
     let is_reported = finding(&client.doctor().await, "old-members").is_some();
     assert!(is_reported == is_old || !is_known, "{info}");
-    assert_eq!(client.run_job().await.contains("can undo a failover"), is_reported);
+    // With `quarantine=off`, the warning is printed only if somebody is watching.
+    let output = client.run_job(&["--verbose"]).await;
+    assert_eq!(output.contains("can undo a failover"), is_reported, "{output}");
 }
