@@ -223,8 +223,8 @@ fn is_inside_unit(process: &str, unit: &str) -> bool {
     is_known && process.iter().zip(unit).all(|(cgroup, unit)| cgroup.starts_with(unit))
 }
 
-/// Returns the cgroups by which systemd may track a process: those of the unified hierarchy, and of
-/// its named one for cgroup v1. A container can list both, although its systemd uses only one.
+/// Returns a process's cgroups in the two hierarchies that systemd may use: the unified hierarchy,
+/// and `name=systemd` for cgroup v1. A container can list both, although its systemd uses only one.
 fn systemd_cgroups(cgroups: &str) -> Vec<&Path> {
     let mut paths = Vec::new();
     for line in cgroups.lines() {
