@@ -1,4 +1,4 @@
-//! Runs the cron, systemd and Kubernetes examples in `docs/cron-jobs.md`.
+//! Runs the cron, systemd and Kubernetes examples in the manual.
 
 use jiff::Timestamp;
 use quorlock_testkit::manual_page;
@@ -26,7 +26,8 @@ fn command(line: &str) -> Option<String> {
 fn each_documented_job_runs_once_when_two_hosts_start_it() {
     let nodes = Nodes::shared();
     let mut count = 0;
-    for (index, command) in manual_page("cron-jobs.md").lines().filter_map(command).enumerate() {
+    let pages = manual_page("cron-jobs.md") + &manual_page("kubernetes.md");
+    for (index, command) in pages.lines().filter_map(command).enumerate() {
         let Some((_, run)) = command.split_once("quorlock run ") else { continue };
         let (options, _program) = run.split_once(" -- ").unwrap();
         // Move the examples' time to this hour, because a start just before it would sleep.
