@@ -24,7 +24,7 @@ use crate::print::print_json;
 use crate::table::Table;
 
 /// The most keys that one `SCAN` examines.
-const PAGE_SIZE: u64 = 1_000;
+pub(crate) const PAGE_SIZE: u64 = 1_000;
 /// The number of requests for holders that are in flight at the same time.
 const CONCURRENT_REQUESTS: usize = 4;
 

@@ -21,6 +21,7 @@ mod schedule;
 mod status;
 mod table;
 mod text_file;
+mod transfer;
 #[cfg(unix)]
 mod unix;
 mod usage;
@@ -66,6 +67,8 @@ enum Command {
     Hold(lease::HoldArgs),
     Extend(lease::ExtendArgs),
     Release(lease::ReleaseArgs),
+    Export(transfer::export::ExportArgs),
+    Import(transfer::import::ImportArgs),
     Bootstrap(admin::BootstrapArgs),
     Doctor(doctor::DoctorArgs),
     Completions(help::CompletionsArgs),
@@ -93,6 +96,8 @@ fn main() -> ExitCode {
         Command::Hold(args) => finish(lease::hold(&cluster, args)),
         Command::Extend(args) => finish(lease::extend(&cluster, args)),
         Command::Release(args) => finish(lease::release(&cluster, args)),
+        Command::Export(args) => finish(transfer::export::export(&cluster, &args)),
+        Command::Import(args) => finish(transfer::import::import(&cluster, &args)),
         Command::Bootstrap(args) => finish(admin::bootstrap(&cluster, &args)),
         Command::Doctor(args) => doctor::doctor(&cluster, &args),
         Command::Completions(args) => finish(help::completions(Cli::command(), &args)),

@@ -45,7 +45,12 @@ pub(crate) fn escape_controls(text: &str) -> String {
 /// that the value is unchanged. JSON itself requires escapes only for control characters below
 /// U+0020.
 pub(crate) fn plain_json(value: &serde_json::Value) -> String {
-    escaped(&value.to_string(), |char| format!("\\u{:04x}", u32::from(char)))
+    escape_json(&value.to_string())
+}
+
+/// Like [`plain_json`], for a value that is already serialized on one line.
+pub(crate) fn escape_json(json: &str) -> String {
+    escaped(json, |char| format!("\\u{:04x}", u32::from(char)))
 }
 
 /// Quotes `name` for a command that the user can paste into a shell. Anything but a plain word uses
@@ -59,8 +64,15 @@ pub(crate) fn shell_word(name: &str) -> String {
 }
 
 fn escaped(text: &str, escape: fn(char) -> String) -> String {
-    let shown = |char| if is_hidden(char) { escape(char) } else { char.to_string() };
-    text.chars().map(shown).collect()
+    let mut shown = String::with_capacity(text.len());
+    for char in text.chars() {
+        if is_hidden(char) {
+            shown += &escape(char);
+        } else {
+            shown.push(char);
+        }
+    }
+    shown
 }
 
 fn is_hidden(char: char) -> bool {

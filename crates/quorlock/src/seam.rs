@@ -51,10 +51,19 @@ pub mod cli {
         pub use crate::resources::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
     }
 
+    /// The stored records, which the CLI exports and imports.
+    pub mod transfer {
+        pub use crate::job::completion::{LATEST_RUN_SUFFIX, is_run_id};
+        pub use crate::job::transfer::{RecordStore, is_later_success};
+        pub use crate::redis_node::protocol::scripts::HISTORY_BOUNDS;
+        pub use crate::resources::{COMPLETION_RECORD_PREFIX, FENCING_COUNTER_PREFIX};
+    }
+
     /// The rules for schedules, which the CLI shares with the library.
     #[cfg(feature = "schedule")]
     pub mod schedule {
         pub use crate::job::schedule::clock_check::check_clock;
+        pub use crate::job::schedule::latest_run::merge_latest_runs;
         pub use crate::job::schedule::record::Completion;
         pub use crate::job::schedule::runs::{DATE_RECORD_DAYS, MAX_EARLY, Run, Schedule, Start};
         pub use crate::job::schedule::syntax::Expression;

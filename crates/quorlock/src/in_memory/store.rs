@@ -588,4 +588,8 @@ impl HistoryStore for NoHistory {
         lock(&self.0.state).records.remove(&Name::from(latest_run_key.to_owned()));
         Box::pin(ready(Ok(false)))
     }
+
+    fn eval(self: Arc<Self>, _: &str, _: &[&[u8]], _: &[Vec<u8>]) -> PendingReply<Vec<Vec<u8>>> {
+        Box::pin(ready(Err(NodeErrorKind::Refused.into())))
+    }
 }

@@ -128,16 +128,21 @@ pub(crate) fn record(header: &str, at: SystemTime, by: &str, program: &str) -> A
 ///
 /// Fails if the run ID is invalid or the lock has more than one name.
 pub(crate) fn completion_record_key(lock: &Keys, run_id: &str) -> Result<Keys, InvalidInput> {
-    let is_separator = |char: char| char.is_whitespace() || char.is_control();
-    if !(1..=MAX_LABEL_BYTES).contains(&run_id.len()) || run_id.contains(is_separator) {
+    if !is_run_id(run_id) {
         return Err(InvalidInput::SuccessLabel { label: run_id.to_owned() });
     }
     record_key(lock, run_id)
 }
 
+/// Returns whether `text` is a valid run ID.
+pub fn is_run_id(text: &str) -> bool {
+    let is_separator = |char: char| char.is_whitespace() || char.is_control();
+    (1..=MAX_LABEL_BYTES).contains(&text.len()) && !text.contains(is_separator)
+}
+
 /// Takes the place of the run ID in the key of a scheduled job's latest run. No run ID ends with a
 /// space. The key shares the prefix of completion records, because an existing ACL may allow no other.
-pub(super) const LATEST_RUN_SUFFIX: &str = "latest ";
+pub const LATEST_RUN_SUFFIX: &str = "latest ";
 
 /// Like [`completion_record_key`], but does not validate `run_id`.
 pub(super) fn record_key(lock: &Keys, run_id: &str) -> Result<Keys, InvalidInput> {

@@ -19,3 +19,4 @@ pub(crate) mod request;
 pub(crate) mod schedule;
 #[cfg(test)]
 mod tests;
+pub(crate) mod transfer;

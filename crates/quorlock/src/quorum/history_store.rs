@@ -24,6 +24,14 @@ pub(crate) trait HistoryStore: Send + Sync {
 
     /// Deletes a job's history and the record of its latest run. Returns whether the node had a history.
     fn forget(self: Arc<Self>, job: &JobKeys<'_>, latest_run_key: &str) -> PendingReply<bool>;
+
+    /// Runs a script that exports or imports records, and that replies with an array of strings.
+    fn eval(
+        self: Arc<Self>,
+        script: &str,
+        keys: &[&[u8]],
+        args: &[Vec<u8>],
+    ) -> PendingReply<Vec<Vec<u8>>>;
 }
 
 /// A job, and the keys under which it is stored.

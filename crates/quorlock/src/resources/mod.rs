@@ -9,13 +9,13 @@ use std::sync::Arc;
 use crate::error::invalid_input::{InvalidInput, MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX};
 
 /// The key prefix for fencing counters.
-pub(crate) const FENCING_COUNTER_PREFIX: &str = "quorlock:fence:";
+pub const FENCING_COUNTER_PREFIX: &str = "quorlock:fence:";
 /// The key prefix for writer-intent keys, which block new readers while a writer is waiting.
 pub(crate) const WRITER_INTENT_PREFIX: &str = "quorlock:bar:";
 /// The key prefix for wait queues.
 pub(crate) const QUEUE_PREFIX: &str = "quorlock:queue:";
 /// The key prefix for completion records.
-pub(crate) const COMPLETION_RECORD_PREFIX: &str = "quorlock:done:";
+pub const COMPLETION_RECORD_PREFIX: &str = "quorlock:done:";
 /// The key prefix for the histories of jobs.
 pub const HISTORY_PREFIX: &str = "quorlock:history:";
 /// The start of the key that lists the jobs with a history. The clients' prefix follows it.

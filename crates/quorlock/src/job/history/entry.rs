@@ -76,7 +76,7 @@ impl Attempt {
     }
 
     /// Parses an entry. Returns `None` if it is malformed or has another format version.
-    pub(super) fn parse(entry: &str) -> Option<Self> {
+    pub fn parse(entry: &str) -> Option<Self> {
         let fields = entry.strip_prefix("1\t")?.split('\t').map(|field| field.split_once('='));
         let fields: Vec<_> = fields.collect::<Option<_>>()?;
         let field = |name| fields.iter().find(|field| field.0 == name).map(|field| field.1);

@@ -137,8 +137,33 @@ impl LatestRun {
     /// Picks the most advanced of the nodes' copies. A node that was down may have an older one.
     fn newest(copies: &[Arc<String>], now: Timestamp) -> Option<Self> {
         let copies = copies.iter().filter_map(|copy| Self::parse(copy, now));
-        copies.max_by_key(|it| (it.run.at, it.attempts, it.deaths == 0, it.reported))
+        copies.max_by_key(|it| (it.run.at, it.progress()))
     }
+
+    /// Orders the states of one run.
+    fn progress(&self) -> (u32, bool, Option<Timestamp>) {
+        (self.attempts, self.deaths == 0, self.reported)
+    }
+
+    fn success_due(&self) -> Option<Timestamp> {
+        self.success.as_ref().map(|run| run.at)
+    }
+}
+
+/// Returns the record that replaces `stored` when `imported` is imported, or `None` to keep it.
+pub fn merge_latest_runs(imported: &str, stored: &str, now: Timestamp) -> Option<String> {
+    let new = LatestRun::parse(imported, now)?;
+    // An unusable record is kept. It may have a newer format, or this host's clock may be behind.
+    let old = LatestRun::parse(stored, now)?;
+    // The attempts are counted from zero after a loss of data, so a success takes precedence.
+    let rank = |it: &LatestRun| (it.run.at, !it.is_unfinished(), it.progress());
+    if rank(&new) <= rank(&old) {
+        return None;
+    }
+    if old.success_due() > new.success_due() {
+        return Some(LatestRun { success: old.success, ..new }.format(now));
+    }
+    Some(imported.to_owned())
 }
 
 fn format_run(run: &Run) -> String {

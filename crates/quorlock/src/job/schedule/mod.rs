@@ -16,7 +16,7 @@
 
 pub(crate) mod clock_check;
 mod instance;
-mod latest_run;
+pub(crate) mod latest_run;
 pub(crate) mod record;
 pub(crate) mod runs;
 pub(crate) mod scheduled_job;

@@ -14,6 +14,7 @@ use crate::quorum::history_store::{
 };
 use crate::redis_node::inquiry::Inquirer;
 use crate::redis_node::protocol::history_commands;
+use crate::redis_node::protocol::reply::unexpected;
 use crate::redis_node::protocol::values::flatten;
 
 impl HistoryStore for Inquirer {
@@ -51,6 +52,24 @@ impl HistoryStore for Inquirer {
                 (Err(failure), Ok(_)) if !failure.is_caused_by(&Cause::KeyDenied) => Err(failure),
                 (_, was_known) => was_known,
             }
+        })
+    }
+
+    fn eval(
+        self: Arc<Self>,
+        script: &str,
+        keys: &[&[u8]],
+        args: &[Vec<u8>],
+    ) -> PendingReply<Vec<Vec<u8>>> {
+        let command = redis::cmd("EVAL").arg(script).arg(keys.len()).arg(keys).arg(args).take();
+        let reply = queue(Arc::clone(&self), command, identity);
+        Box::pin(async move {
+            let reply = tokio::select! {
+                biased;
+                reply = reply => reply?,
+                failure = self.node.goes_down() => return Err(failure),
+            };
+            redis::from_redis_value_ref(&reply).map_err(|_| unexpected(&reply))
         })
     }
 }

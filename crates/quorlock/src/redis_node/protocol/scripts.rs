@@ -63,10 +63,12 @@ pub(crate) const TIME: &str = lua!("time");
 
 // The scripts for the history of jobs are sent with `EVAL`. A write must precede the lock's
 // release, so it cannot be retried after `NOSCRIPT`.
-pub(crate) const HISTORY_WRITE: &str = lua!("history_write");
+pub(crate) const HISTORY_WRITE: &str = lua!("history_bounds" "history_write");
 pub(crate) const HISTORY_READ: &str = lua!("history_read");
 pub(crate) const HISTORY_NAMES: &str = lua!("history_names");
 pub(crate) const HISTORY_FORGET: &str = lua!("history_forget");
+/// The functions that keep the history within its limits, which `quorlock import` also uses.
+pub const HISTORY_BOUNDS: &str = lua!("history_bounds");
 
 /// The source of a script and its SHA-1 hash for `EVALSHA`, which is computed on first use.
 pub(crate) type Script = LazyLock<(&'static str, String)>;

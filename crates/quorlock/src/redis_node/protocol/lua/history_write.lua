@@ -25,20 +25,6 @@ local name, entry, replaced = ARGV[1], ARGV[2], ARGV[3]
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
-local function integer(number)
-  return string.format('%.0f', number)
-end
-
-local function is_scheduled(member)
-  return string.find(member, '\tschedule=', 1, true) ~= nil
-end
-
-local function remove_range(key, ...)
-  for _, member in ipairs(redis.call('ZRANGE', key, ...)) do
-    redis.call('ZREM', key, member)
-  end
-end
-
 -- Every kind of command is used before the first `ZADD`, so that a missing ACL permission cannot
 -- leave a key without its bounds.
 local ttl = math.max(tonumber(ARGV[6]), redis.call('PTTL', history))
@@ -49,8 +35,7 @@ local function set_expiry()
 end
 
 remove_range(index, '-inf', integer(now), 'BYSCORE', 'LIMIT', '0', '100')
-local last_place = integer(ARGV[8] - 1)
-if not redis.call('ZSCORE', index, name) and redis.call('ZRANGE', index, last_place, last_place)[1] then
+if not has_room(index, name, ARGV[8]) then
   return redis.error_reply('ERR the history already has ' .. ARGV[8] .. ' jobs')
 end
 set_expiry()
@@ -77,15 +62,5 @@ if ARGV[5] == 'success' then
   end
 end
 
-local others, room, reserved = {}, tonumber(ARGV[7]), tonumber(ARGV[9])
-for _, member in ipairs(redis.call('ZRANGE', history, '+inf', '(0', 'BYSCORE', 'REV')) do
-  if reserved > 0 and is_scheduled(member) then
-    room, reserved = room - 1, reserved - 1
-  else
-    others[#others + 1] = member
-  end
-end
-for place = room + 1, #others do
-  redis.call('ZREM', history, others[place])
-end
+trim(history, tonumber(ARGV[7]), tonumber(ARGV[9]))
 return 1

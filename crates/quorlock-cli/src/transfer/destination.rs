@@ -1,0 +1,81 @@
+//! Writes an export to a stream, or to a file that is replaced only once the export is complete.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Write, stdout};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tempfile::TempPath;
+use tokio::task::spawn_blocking;
+
+use crate::one_shot::{is_one_shot, wait_for};
+
+/// Where an export goes. Dropping it before [`finish`](Self::finish) leaves no file behind.
+pub(super) enum Destination {
+    Stdout,
+    /// A pipe, a device or an inherited descriptor, which must be written to and not replaced.
+    Stream(Arc<File>),
+    Replacement {
+        file: Arc<File>,
+        temporary: TempPath,
+        target: PathBuf,
+    },
+}
+
+impl Destination {
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        if path == Path::new("-") || path == Path::new("/dev/stdout") {
+            return Ok(Self::Stdout);
+        }
+        let open = || File::options().append(true).open(path);
+        if is_one_shot(path) {
+            return Ok(Self::Stream(wait_for(path.display(), open)?.into()));
+        }
+        // This also rejects a directory, a write-protected file and a loop of symlinks.
+        let permissions = match open() {
+            Ok(existing) => Some(existing.metadata()?.permissions()),
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) => return Err(error),
+        };
+        // Unlike `canonicalize`, this follows a symlink whose target does not exist yet.
+        let mut target = std::path::absolute(path)?;
+        while let Ok(next) = target.read_link() {
+            target = directory_of(&target).join(next);
+        }
+        let temporary =
+            tempfile::NamedTempFile::with_prefix_in(".quorlock-", directory_of(&target));
+        let (file, temporary) = temporary?.into_parts();
+        if let Some(permissions) = permissions {
+            file.set_permissions(permissions)?;
+        }
+        Ok(Self::Replacement { file: file.into(), temporary, target })
+    }
+
+    /// Writes whole lines on another thread, so that a full pipe blocks neither signals nor the
+    /// connections.
+    pub(super) async fn write(&self, lines: String) -> io::Result<()> {
+        let mut output: Box<dyn Write + Send> = match self {
+            Self::Stdout => Box::new(stdout()),
+            Self::Stream(file) | Self::Replacement { file, .. } => Box::new(Arc::clone(file)),
+        };
+        spawn_blocking(move || {
+            output.write_all(lines.as_bytes())?;
+            output.flush()
+        })
+        .await?
+    }
+
+    pub(super) fn finish(self) -> io::Result<()> {
+        if let Self::Replacement { file, temporary, target } = self {
+            file.sync_all()?;
+            temporary.persist(&target)?;
+            // Some platforms cannot sync a directory, and the file has already been replaced.
+            let _ = File::open(directory_of(&target)).and_then(|directory| directory.sync_all());
+        }
+        Ok(())
+    }
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().unwrap_or(path)
+}
