@@ -79,7 +79,10 @@ pub(crate) fn export(cluster: &ClusterArgs, args: &ExportArgs) -> Result<(), Fai
             return Err(node_failure("cannot export from a majority of the nodes", &failures));
         }
         if !failures.is_empty() {
-            say(node_failure("the export lacks any records that only these nodes have", &failures));
+            say(node_failure(
+                "the export may lack records that only the failed nodes have",
+                &failures,
+            ));
         }
         if count == 0 {
             return Err(Failure::from(format!(

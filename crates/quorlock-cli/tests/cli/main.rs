@@ -8,6 +8,8 @@ mod advice;
 mod commands;
 mod doctor;
 mod environment;
+#[cfg(target_os = "linux")]
+mod lease_listing;
 mod manual;
 #[cfg(target_os = "linux")]
 mod output;
@@ -19,3 +21,5 @@ mod run;
 mod support;
 #[cfg(target_os = "linux")]
 mod tls_proxy;
+#[cfg(target_os = "linux")]
+mod transfer;
