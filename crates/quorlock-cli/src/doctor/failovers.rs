@@ -93,6 +93,20 @@ pub(crate) fn unreachable_replicas(node: &Node, _: &Facts) -> Option<Problem> {
     (!replicas.is_empty()).then(|| problem.with_detail(replicas.join("; ")))
 }
 
+pub(crate) fn rejecting_replicas(node: &Node, _: &Facts) -> Option<Problem> {
+    // If the primary is unusable too, the client's own password may be the wrong one.
+    let survey = node.survey.as_ref().filter(|_| !node.is_unusable())?;
+    let replicas = survey.rejecting_replicas.iter();
+    let replicas: Vec<_> = replicas.map(|(address, why)| format!("{address}: {why}")).collect();
+    let what = "has replicas that reject the client's login";
+    let why = "Users and passwords are not replicated. If the sentinels promote one of these \
+               replicas, no lock is granted or renewed.";
+    let fix = "give each of them the same user and password as the primary\n\
+               (\"ACL permissions\" in docs/servers.md)";
+    let problem = Problem::new("replica-login", Severity::Warning, what, why, fix);
+    (!replicas.is_empty()).then(|| problem.with_detail(replicas.join("; ")))
+}
+
 pub(crate) fn restarted_replicas(node: &Node, _: &Facts) -> Option<Problem> {
     let replicas = &node.survey.as_ref()?.misidentified_replicas;
     let what = "has replicas whose restart the sentinels have not noticed";

@@ -12,7 +12,7 @@ use crate::doctor::{failovers, groups, test_locks, usage};
 type Rule = fn(&Node, &Facts) -> Option<Problem>;
 
 /// All rules. Findings of equal severity are printed in this order.
-const RULES: [Rule; 43] = [
+const RULES: [Rule; 44] = [
     refusals::cannot_grant_locks,
     test_locks::failed,
     refusals::missing_permissions,
@@ -32,6 +32,7 @@ const RULES: [Rule; 43] = [
     failovers::short_ttl,
     failovers::waits_for_replicas,
     failovers::unreachable_replicas,
+    failovers::rejecting_replicas,
     failovers::restarted_replicas,
     failovers::depends_on_other_shards,
     failovers::outgrown_url,

@@ -104,6 +104,26 @@ async fn a_replica_that_only_the_sentinels_reach_and_a_short_ttl_are_reported() 
 }
 
 #[tokio::test]
+async fn a_replica_that_rejects_the_login_is_reported() {
+    let Some(group) = start(Group::sentinel().config("user other on >old ~* &* +@all")).await
+    else {
+        return;
+    };
+    let replica = &group.servers()[1];
+    let client = Client::new(group.url().replace("//", "//other:new@"));
+    for server in group.servers().iter().filter(|server| server.index() != replica.index()) {
+        follow("ACL SETUSER other >new", [server]).await;
+    }
+    client.await_finding("replica-login", true).await;
+    follow("ACL SETUSER other >new", [replica]).await;
+    client.await_finding("replica-login", false).await;
+
+    // A client without a password sends no login that the replica could reject.
+    follow("CONFIG SET requirepass secret", [replica]).await;
+    Client::new(group.url()).await_finding("replica-login", true).await;
+}
+
+#[tokio::test]
 async fn a_restarted_replica_is_reported_until_the_sentinels_know_its_id() {
     let Some(group) = start(Group::sentinel()).await else { return };
     let client = Client::new(group.url());

@@ -9,7 +9,7 @@ use futures::future::join_all;
 
 use crate::error::Failure;
 use crate::redis_node::address::group::{Endpoint, MAX_WITNESSES};
-use crate::redis_node::group::contact::{ask, reach};
+use crate::redis_node::group::contact::{ask, is_failed_login, reach};
 use crate::redis_node::group::roll_call::{Answer, RollCall, Roster};
 use crate::redis_node::group::{Group, seeds};
 
@@ -26,6 +26,8 @@ pub struct GroupSurvey {
     pub witnesses: Vec<WitnessSurvey>,
     /// The replicas that the sentinels can reach but this client cannot, with the reason.
     pub unreachable_replicas: Vec<(String, Failure)>,
+    /// The replicas that reject this client's login, with the reason.
+    pub rejecting_replicas: Vec<(String, Failure)>,
     /// The replicas that some sentinel lists with another ID than their current one.
     pub misidentified_replicas: Vec<String>,
 }
@@ -131,6 +133,9 @@ async fn check_replicas(group: &Group, listed: &[(Endpoint, String)], survey: &m
                 survey.misidentified_replicas.push(server.to_string())
             }
             Ok(_) => {}
+            Err(failure) if is_failed_login(&failure) => {
+                survey.rejecting_replicas.push((server.to_string(), failure))
+            }
             Err(failure) => survey.unreachable_replicas.push((server.to_string(), failure)),
         }
     }
