@@ -1,5 +1,6 @@
 //! Tests which names, lists of nodes and kinds of server the membership record admits.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,7 +80,7 @@ async fn g1_empty_nodes_are_refused_until_a_conflicting_record_is_deleted() {
 /// The hosts after a move from `node-0` to three servers.
 const THREE: [&str; 3] = ["node-0", "b", "c"];
 
-/// This follows "Move from one server to three" in the manual.
+/// The new clients start too early, while an old one still holds a lock.
 #[tokio::test(start_paused = true)]
 async fn g1_the_move_to_three_servers_completes_while_connections_are_reset() {
     let (nodes, net, builder) = pipes(1);
@@ -112,6 +113,47 @@ async fn g1_the_move_to_three_servers_completes_while_connections_are_reset() {
     all_vote(&service, 3).await;
     let _guard = service.try_lock("r").await.unwrap().unwrap();
     assert!(try_lock(client(&net, &["node-0"])).await.is_err(), "the old list should be refused");
+}
+
+/// This follows "Without stopping clients" in the manual.
+#[tokio::test(start_paused = true)]
+async fn g1_clients_that_hold_both_locks_exclude_the_old_and_the_new_version() {
+    let (nodes, net, _) = pipes(1);
+    let added = ["b", "c"].map(|host| add_server(&net, host));
+    let max_ttl = 10 * SECOND;
+    let old_handle = || client(&net, &["node-0"]).build().unwrap();
+    let new_handle = || client(&net, &THREE).prefix("new:").max_ttl(max_ttl).build().unwrap();
+    let old = old_handle();
+    let new = new_handle();
+    old.connect().await.unwrap();
+    new.connect().await.unwrap();
+    sleep(max_ttl).await;
+
+    let is_working = Cell::new(false);
+    let overlaps = Cell::new(0);
+    let work = async || {
+        if is_working.replace(true) {
+            overlaps.set(overlaps.get() + 1);
+        }
+        sleep(SECOND).await;
+        is_working.set(false);
+    };
+    for other_version in [old_handle(), new_handle()] {
+        for _ in 0..3 {
+            let both = old.lock("r").run(new.lock("r").run(work()));
+            let (both, one) = tokio::join!(both, other_version.lock("r").run(work()));
+            both.unwrap().unwrap();
+            one.unwrap();
+        }
+    }
+    assert_eq!(overlaps.get(), 0);
+    tokio::try_join!(old.lock("r").run(work()), new.lock("r").run(work())).unwrap();
+    assert_eq!(overlaps.get(), 1, "the intermediate version cannot be skipped");
+
+    for node in nodes.iter().chain(&added) {
+        node.bounce().unwrap();
+    }
+    new.lock("r").wait_for(3 * max_ttl).run(work()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

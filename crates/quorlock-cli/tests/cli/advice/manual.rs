@@ -6,8 +6,7 @@ use std::process::Command;
 
 use quorlock_testkit::{manual_page, skip};
 
-use super::server::{APP_KEYS, Server, finding, installed, query, quorlock, report, text};
-use crate::environment::isolated;
+use super::server::{APP_KEYS, Server, client_program, finding, query, quorlock, report, text};
 
 const TLS_NODES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/tls-nodes");
 
@@ -20,17 +19,11 @@ fn follow(heading: &str, server: &Server) -> Option<()> {
         .expect("the heading exists");
     let (language, block) = section.split("```").nth(1).unwrap().split_once('\n').unwrap();
     if language != "sh" {
-        let file = server.path().join("redis.conf");
-        fs::write(&file, fs::read_to_string(&file).unwrap() + block).unwrap();
+        server.configure(block);
         return Some(());
     }
-    let Some(client) = installed(["redis-cli", "valkey-cli"]) else {
-        skip("neither redis-cli nor valkey-cli is installed");
-        return None;
-    };
-    let script = block.replace("redis-cli", &format!("{client:?} -p {}", server.port));
-    let output = isolated("sh").args(["-ec", &script]).current_dir(server.path()).output();
-    let output = output.unwrap();
+    client_program()?;
+    let output = server.shell(&format!("set -e\n{block}"));
     assert!(output.status.success() && !text(&output).contains("ERR"), "{}", text(&output));
     Some(())
 }
@@ -130,21 +123,4 @@ fn tls_nodes_does_not_overwrite_another_configuration() {
         assert_eq!(fs::read_to_string(&file).unwrap(), "mine");
         assert!(text(&output).contains("empty directory"), "{}", text(&output));
     }
-}
-
-#[test]
-fn the_commands_that_change_a_password_work_in_a_shell() {
-    let Some(server) = Server::start("user quorlock on >old +@all") else { return };
-    let Some(client) = installed(["redis-cli", "valkey-cli"]) else {
-        return skip("neither redis-cli nor valkey-cli is installed");
-    };
-    fs::write(server.path().join("new.password"), "new\n").unwrap();
-    let mut accepted = Vec::new();
-    for step in manual_page("servers.md").split('`').filter(|it| it.contains("cat new.password")) {
-        let step = step.replace("redis-cli", &format!("{client:?} -p {}", server.port));
-        isolated("sh").args(["-c", &step]).current_dir(server.path()).output().unwrap();
-        accepted
-            .push(["old", "new"].map(|it| server.query::<()>(&["AUTH", "quorlock", it]).is_ok()));
-    }
-    assert_eq!(accepted, [[true, true], [false, true]]);
 }

@@ -1,16 +1,17 @@
-//! Follows the manual's procedures for changing the nodes, while two hosts keep starting a job.
+//! Follows the manual's procedures for changing the hosts, the list of nodes and `max_ttl`.
 
 use std::process::Command;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use quorlock_testkit::manual_page;
-use tempfile::TempDir;
+use quorlock_testkit::scaled;
 
-use super::server::{Server, quorlock, text, wait_until};
-use crate::environment::isolated;
+use super::listings::{code, listing};
+use super::production::{Client, EarlierRun, MAX_TTL_SECONDS};
+use super::server::{APP_KEYS, Server, quorlock, text, wait_until};
+
+const PAGE: &str = "maintenance.md";
 
 /// Logs its run ID, and an overlap with another instance of the job.
 const JOB: &str =
@@ -26,10 +27,9 @@ pub(super) fn cli(urls: &str, args: &[&str]) -> Command {
     command
 }
 
+/// Two hosts that keep starting a job.
 struct Hosts {
-    directory: TempDir,
-    /// Each host's nodes. The mutex is held while the host runs the job.
-    nodes: [Mutex<String>; 2],
+    client: Client,
     /// The ID of the first run that has not succeeded.
     next_run: AtomicUsize,
     is_stopped: AtomicBool,
@@ -37,31 +37,30 @@ struct Hosts {
 
 impl Hosts {
     /// Keeps starting the job during `procedure`, and then checks that each run was executed once.
-    fn run_during(urls: &str, procedure: impl FnOnce(&Self) + Send) {
+    fn run_during(client: &Client, procedure: impl FnOnce(&Self) + Send) {
         let hosts = &Self {
-            directory: tempfile::tempdir().expect("the directory should be created"),
-            nodes: [(); 2].map(|()| Mutex::new(urls.to_owned())),
+            client: client.clone(),
             next_run: AtomicUsize::new(0),
             is_stopped: AtomicBool::new(false),
         };
         thread::scope(|scope| {
-            for host in 0..2 {
-                scope.spawn(move || hosts.keep_starting(host));
+            for _ in 0..2 {
+                scope.spawn(|| hosts.keep_starting());
             }
             let outcome = scope.spawn(|| procedure(hosts)).join();
             hosts.is_stopped.store(true, Ordering::SeqCst);
             outcome.expect("the procedure should succeed");
         });
-        let log = std::fs::read_to_string(hosts.directory.path().join("log"));
+        let log = std::fs::read_to_string(client.path().join("log"));
         let runs: Vec<_> =
             (0..hosts.next_run.load(Ordering::SeqCst)).map(|run| format!("{run}\n")).collect();
         assert_eq!(log.expect("the job should have run"), runs.concat());
     }
 
-    fn keep_starting(&self, host: usize) {
+    fn keep_starting(&self) {
         while !self.is_stopped.load(Ordering::SeqCst) {
             let run = self.next_run.load(Ordering::SeqCst);
-            if self.start(host, run) {
+            if self.start(run) {
                 self.next_run.fetch_max(run + 1, Ordering::SeqCst);
             }
             thread::sleep(Duration::from_millis(100));
@@ -69,110 +68,147 @@ impl Hosts {
     }
 
     /// Starts the job, and returns whether the run has succeeded, now or earlier.
-    fn start(&self, host: usize, run: usize) -> bool {
-        let urls = self.nodes[host].lock().expect("no host should panic");
-        let mut command =
-            cli(&urls, &["run", "--wait-for-nodes", "1s", "--once", &run.to_string()]);
-        command.args(["job", "--", "sh", "-c", JOB]).current_dir(&self.directory);
-        command.output().expect("quorlock should start").status.success()
+    fn start(&self, run: usize) -> bool {
+        let script = format!("quorlock run --wait-for-nodes 1s --once {run} busy -- sh -c '{JOB}'");
+        self.client.shell(&script).output().expect("the shell should start").status.success()
     }
 
     fn await_successes(&self) {
         let goal = self.next_run.load(Ordering::SeqCst) + 3;
         wait_until("more runs succeed", || self.next_run.load(Ordering::SeqCst) >= goal);
     }
+}
 
-    /// Gives the new `urls` to one host after the other.
-    fn roll_out(&self, urls: &str) {
-        for (host, nodes) in self.nodes.iter().enumerate() {
-            self.await_successes();
-            *nodes.lock().expect("no host should panic") = urls.to_owned();
-            assert!(!self.start(host, usize::MAX), "an updated host should be refused");
+#[test]
+fn no_job_overlaps_or_repeats_while_hosts_are_replaced() {
+    let Some(mut servers) = Server::several(3) else { return };
+    let client = Client::of(&servers);
+    let earlier = EarlierRun::record(&client, &servers);
+    Hosts::run_during(&client, |hosts| {
+        for server in &mut servers[..scaled(1, 3)] {
+            hosts.await_successes();
+            server.stop();
+            *server = server.copy();
+            server.resume();
+            client.await_votes();
         }
-    }
-}
-
-fn port(server: &Server) -> String {
-    server.url().rsplit(':').next().unwrap_or_default().to_owned()
-}
-
-/// Returns the shell commands under a heading of the manual.
-pub(super) fn listings(page: &str, heading: &str) -> String {
-    let (_, rest) = page.split_once(&format!("# {heading}\n")).expect("the heading exists");
-    let section = rest.split("\n##").next().unwrap_or_default();
-    section.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect()
-}
-
-/// Runs the commands in the section "Move from one server to three".
-fn copy_records_and_delete_the_old_list(servers: &[Server; 3]) {
-    let page = manual_page("maintenance.md");
-    let mut script = listings(page, "Move from one server to three");
-    for (host, server) in ["redis-a", "redis-b", "redis-c"].iter().zip(servers) {
-        script = script.replace(&format!("{host}:6379"), &format!("127.0.0.1:{}", port(server)));
-    }
-    let output = isolated("sh").args(["-c", &script]).output().expect("the shell should start");
-    assert!(output.status.success(), "{}", text(&output));
-}
-
-#[test]
-fn no_job_overlaps_or_repeats_in_a_move_from_one_server_to_three() {
-    let [Some(a), Some(b), Some(c)] = [""; 3].map(Server::start) else { return };
-    if super::server::installed(["redis-cli"]).is_none() {
-        return quorlock_testkit::skip("the procedure needs the server's redis-cli");
-    }
-    let servers = [a, b, c];
-    let urls = servers.each_ref().map(Server::url);
-    Hosts::run_during(&urls[0], |hosts| {
-        hosts.roll_out(&urls.join(","));
-        copy_records_and_delete_the_old_list(&servers);
         hosts.await_successes();
-        // Only the copies can now show that the first run has succeeded.
-        servers[0].run(&["DEL", "quorlock:done:job 0"]);
-        assert!(hosts.start(0, 0));
     });
+    earlier.assert_survives_restart(&client, &mut servers);
 }
 
 #[test]
-fn copying_records_keeps_what_is_newer_on_the_target() {
-    let [Some(a), Some(b), Some(c)] = [""; 3].map(Server::start) else { return };
-    if super::server::installed(["redis-cli"]).is_none() {
-        return quorlock_testkit::skip("the procedure needs the server's redis-cli");
-    }
-    let servers = [a, b, c];
-    // The source is ahead of the first target, and behind the second.
-    for (server, number) in servers.iter().zip(["2000", "1000", "3000"]) {
-        server.run(&["SET", "quorlock:fence:job", number, "EX", "1000"]);
-        server.run(&["SET", "quorlock:done:job", &format!("1;{number}"), "EX", number]);
-        server.run(&["ZADD", "quorlock:history:job", number, number]);
-        server.run(&["EXPIRE", "quorlock:history:job", number]);
-    }
-    copy_records_and_delete_the_old_list(&servers);
-    for (server, history) in servers[1..].iter().zip([["1000", "2000"], ["2000", "3000"]]) {
-        let get = |key| server.query::<String>(&["GET", key]).unwrap();
-        assert_eq!(get("quorlock:fence:job"), history[1]);
-        assert_eq!(get("quorlock:done:job"), format!("1;{}", history[1]));
-        let entries = server.query::<Vec<String>>(&["ZRANGE", "quorlock:history:job", "0", "-1"]);
-        assert_eq!(entries.unwrap(), history);
+fn a_shared_server_keeps_its_data_at_a_new_address_and_on_its_return() {
+    for count in scaled(vec![1], vec![1, 3]) {
+        println!("nodes: {count}");
+        let Some(mut servers) = Server::several(count) else { return };
+        servers[0].fill(&[]);
+        let client = Client::of(&servers);
+        let names = client.await_votes();
+        let first_port = servers[0].port;
+        let earlier = EarlierRun::record(&client, &servers);
+
+        servers[0].stop();
+        servers[0] = servers[0].copy();
+        servers[0].resume_at_new_address();
+        let moved = client.with_nodes(&servers).with("NODE_NAMES", &names);
+        earlier.assert_survives_restart(&moved, &mut servers);
+
+        servers[0].stop();
+        servers[0] = servers[0].copy();
+        servers[0].port = first_port;
+        servers[0].configure(&format!("port {first_port}"));
+        servers[0].resume();
+        assert_eq!([client.run_job("earlier"), client.run_job("later")], [None, None]);
+        assert_eq!(servers[0].app_keys(), APP_KEYS);
     }
 }
 
 #[test]
-fn no_job_overlaps_or_repeats_in_a_move_to_a_new_address() {
-    let Some(old) = Server::start("") else { return };
-    let new = old.replica();
-    Hosts::run_during(&old.url(), |hosts| {
-        hosts.roll_out(&new.url());
-        wait_until("the replica has caught up", || {
-            old.query::<usize>(&["DBSIZE"]).ok() == new.query(&["DBSIZE"]).ok()
-        });
-        drop(old);
-        new.run(&["REPLICAOF", "NO", "ONE"]);
-        new.run(&["DEL", "quorlock:marker:"]);
-        hosts.await_successes();
-        assert!(hosts.start(0, 0));
-    });
-    let record: String = new.query(&["GET", "quorlock:marker:"]).unwrap();
-    assert!(record.ends_with(&format!(":{}/0", new.port)), "{record}");
+fn the_records_survive_the_loss_of_every_host_in_turn() {
+    let Some(mut servers) = Server::several(3) else { return };
+    let client = Client::of(&servers);
+    let earlier = EarlierRun::record(&client, &servers);
+    for server in &mut servers {
+        server.lose_data();
+        client.run(listing(PAGE, "Replace a host", 0));
+    }
+    earlier.assert_survives_restart(&client, &mut servers);
+}
+
+/// Follows "Stop all clients" from `count` shared servers, of which `kept` remain, beside `added` new
+/// ones.
+fn change_nodes(count: usize, kept: usize, added: usize) {
+    println!("{count} nodes, {kept} kept, {added} added");
+    let step = |start| code(PAGE, "Stop all clients", start);
+    let Some(mut servers) = Server::several(count) else { return };
+    let old = Client::of(&servers);
+    let earlier = EarlierRun::record(&old, &servers);
+    let mut removed = servers.split_off(kept);
+    servers.extend(Server::several(added).unwrap());
+
+    thread::sleep(Duration::from_secs(MAX_TTL_SECONDS));
+    old.run(step("quorlock export"));
+    for server in &mut removed {
+        server.fill(&[]);
+        server.run_line(step("ACL DELUSER"));
+        server.run_line(step("CONFIG REWRITE"));
+        server.restart();
+        assert_eq!(server.app_keys(), APP_KEYS);
+    }
+    for (index, server) in servers.iter().enumerate() {
+        assert_eq!(server.delete_membership_record(), index < kept);
+    }
+    let new = old.with_nodes(&servers);
+    new.run(step("quorlock import"));
+    assert!(new.run(step("quorlock jobs")).contains("earlier"));
+    for server in &servers {
+        let reply = server.shell("redis-cli -n 3 EXISTS 'quorlock:done:lock:job earlier'");
+        assert_eq!(text(&reply), "1\n", "every node should have the record");
+    }
+
+    earlier.assert_survives_restart(&new, &mut servers);
+    old.assert_refused();
+}
+
+#[test]
+fn adding_nodes_keeps_the_records_and_refuses_an_overlooked_client() {
+    for count in scaled(vec![1], vec![1, 3]) {
+        change_nodes(count, count, 2);
+    }
+}
+
+#[test]
+fn leaving_a_shared_server_keeps_the_records_and_refuses_an_overlooked_client() {
+    for (count, kept, added) in scaled(vec![(1, 0, 1)], vec![(1, 0, 1), (3, 1, 0)]) {
+        change_nodes(count, kept, added);
+    }
+}
+
+#[test]
+fn a_change_of_max_ttl_survives_a_restart() {
+    let Some(mut servers) = Server::several(1) else { return };
+    let old = Client::of(&servers);
+    let earlier = EarlierRun::record(&old, &servers);
+    let new = old.with("MAX_TTL", "4s");
+    new.run(listing(PAGE, "Change only `max_ttl`", 0));
+    let record = text(&servers[0].shell("redis-cli -n 3 GET quorlock:marker:lock:"));
+    assert_eq!(record.split(' ').nth(3), Some("4000"), "{record}");
+    earlier.assert_survives_restart(&new, &mut servers);
+}
+
+#[test]
+fn a_corrected_membership_record_survives_a_restart() {
+    let Some(mut servers) = Server::several(3) else { return };
+    let client = Client::of(&servers);
+    let earlier = EarlierRun::record(&client, &servers);
+    servers[0].lose_data();
+    let wrong = client.with_nodes(&servers[..1]);
+    wrong.await_votes();
+    assert!(servers[0].delete_membership_record());
+    client.await_votes();
+    earlier.assert_survives_restart(&client, &mut servers);
+    wrong.assert_refused();
 }
 
 #[test]

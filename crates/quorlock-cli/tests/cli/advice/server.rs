@@ -19,6 +19,8 @@ use crate::environment::cli;
 
 /// The number of keys that the simulated application stores.
 pub(crate) const APP_KEYS: usize = 50;
+/// The password of the user `admin`, on the servers that have one.
+pub(crate) const ADMIN_PASSWORD: &str = "admin-password";
 
 /// Returns the path of the server executable. If there is none, prints that the test is skipped.
 fn program() -> Option<PathBuf> {
@@ -26,6 +28,15 @@ fn program() -> Option<PathBuf> {
     let found = named.map(PathBuf::from).or_else(|| installed(["redis-server", "valkey-server"]));
     if found.is_none() {
         skip("neither redis-server nor valkey-server is installed");
+    }
+    found
+}
+
+/// Returns the path of `redis-cli`. If there is none, prints that the test is skipped.
+pub(crate) fn client_program() -> Option<PathBuf> {
+    let found = installed(["redis-cli", "valkey-cli"]);
+    if found.is_none() {
+        skip("neither redis-cli nor valkey-cli is installed");
     }
     found
 }
@@ -41,6 +52,9 @@ pub(crate) struct Server {
     program: PathBuf,
     directory: TempDir,
     pub(crate) port: u16,
+    /// Whether the test logs in as `admin` instead of the default user.
+    pub(crate) has_admin: bool,
+    is_sentinel: bool,
     child: Option<Child>,
 }
 
@@ -48,8 +62,24 @@ impl Server {
     /// Starts a server with the default settings plus `config`. In it, `$PORT` stands for the server's
     /// port. Returns `None` if no server is installed.
     pub(crate) fn start(config: &str) -> Option<Self> {
+        Self::start_as(false, config)
+    }
+
+    /// Like [`start`](Self::start), but in Sentinel mode.
+    pub(crate) fn sentinel(config: &str) -> Option<Self> {
+        Self::start_as(true, config)
+    }
+
+    fn start_as(is_sentinel: bool, config: &str) -> Option<Self> {
         let directory = tempfile::tempdir().unwrap();
-        let mut server = Self { program: program()?, directory, port: 0, child: None };
+        let mut server = Self {
+            program: program()?,
+            directory,
+            port: 0,
+            has_admin: false,
+            is_sentinel,
+            child: None,
+        };
         // Retry, because another process may take the port before the server binds it. A cluster
         // member also needs its bus port, which is 10,000 higher.
         for _ in 0..20 {
@@ -77,8 +107,10 @@ impl Server {
         let log = File::create(self.path().join("log")).unwrap();
         let mut command = Command::new(&self.program);
         command.arg(self.path().join("redis.conf")).stderr(log.try_clone().unwrap()).stdout(log);
+        command.args(self.is_sentinel.then_some("--sentinel"));
         let mut child = command.spawn().unwrap();
-        let is_ready = || self.log().contains("eady to accept connections");
+        let message = if self.is_sentinel { "+monitor" } else { "eady to accept connections" };
+        let is_ready = || self.log().contains(message);
         wait_until("the server starts or exits", || {
             is_ready() || child.try_wait().unwrap().is_some()
         });
@@ -90,11 +122,61 @@ impl Server {
     /// Restarts the server as a service manager would, by sending SIGTERM and reusing the
     /// configuration file.
     pub(crate) fn restart(&mut self) {
+        self.stop();
+        self.resume();
+    }
+
+    pub(crate) fn stop(&mut self) {
         let mut child = self.child.take().unwrap();
         let pid = rustix::process::Pid::from_child(&child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         wait_until("the server exits", || child.try_wait().unwrap().is_some());
+    }
+
+    /// Starts a server that has been stopped.
+    pub(crate) fn resume(&mut self) {
         assert!(self.launch(), "{}", self.log());
+    }
+
+    /// Starts a server that has been stopped, on another port.
+    pub(crate) fn resume_at_new_address(&mut self) {
+        wait_until("the server starts", || {
+            self.port = free_loopback().unwrap().port();
+            self.configure(&format!("port {}", self.port));
+            self.launch()
+        });
+    }
+
+    /// Appends `lines` to the configuration file.
+    pub(crate) fn configure(&self, lines: &str) {
+        let file = self.path().join("redis.conf");
+        fs::write(&file, fs::read_to_string(&file).unwrap() + lines + "\n").unwrap();
+    }
+
+    /// Returns a stopped server that has this one's address and configuration, but no data.
+    fn empty_copy(&self) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let config = fs::read_to_string(self.path().join("redis.conf")).unwrap();
+        let lines = config.split_inclusive('\n').filter(|line| !line.starts_with("dir "));
+        let config = format!("dir {:?}\n{}", directory.path(), String::from_iter(lines));
+        fs::write(directory.path().join("redis.conf"), config).unwrap();
+        Self { program: self.program.clone(), directory, child: None, ..*self }
+    }
+
+    /// Returns a stopped server that has this one's address, configuration and data directory.
+    pub(crate) fn copy(&self) -> Self {
+        let copy = self.empty_copy();
+        let files = fs::read_dir(self.path()).unwrap().map(|entry| entry.unwrap().path());
+        let data = files.filter(|file| !file.ends_with("redis.conf"));
+        let status = Command::new("cp").arg("-R").args(data).arg(copy.path()).status();
+        assert!(status.unwrap().success());
+        copy
+    }
+
+    /// Kills the server, and starts an empty one in its place.
+    pub(crate) fn lose_data(&mut self) {
+        *self = self.empty_copy();
+        self.resume();
     }
 
     fn log(&self) -> String {
@@ -109,14 +191,21 @@ impl Server {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// Sends a command on a new connection as the default user, as the application does.
+    /// Sends a command on a new connection, as `admin` if required and otherwise as the default user.
     pub(crate) fn query<T: FromRedisValue>(&self, command: &[&str]) -> RedisResult<T> {
-        query(&self.url(), command)
+        let login = if self.has_admin { format!("admin:{ADMIN_PASSWORD}@") } else { String::new() };
+        query(&self.url().replace("//", &format!("//{login}")), command)
     }
 
     #[track_caller]
     pub(crate) fn run(&self, command: &[&str]) {
         self.query::<()>(command).unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    }
+
+    /// Like [`run`](Self::run), but splits the command at spaces.
+    #[track_caller]
+    pub(crate) fn run_line(&self, command: &str) {
+        self.run(&command.split(' ').collect::<Vec<_>>());
     }
 
     pub(crate) fn has_info(&self, line: &str) -> bool {
