@@ -26,7 +26,7 @@ fn command(line: &str) -> Option<String> {
 fn each_documented_job_runs_once_when_two_hosts_start_it() {
     let nodes = Nodes::shared();
     let mut count = 0;
-    let pages = manual_page("cron-jobs.md") + &manual_page("kubernetes.md");
+    let pages = ["cron-jobs.md", "kubernetes.md"].map(manual_page).concat();
     for (index, command) in pages.lines().filter_map(command).enumerate() {
         let Some((_, run)) = command.split_once("quorlock run ") else { continue };
         let (options, _program) = run.split_once(" -- ").unwrap();
