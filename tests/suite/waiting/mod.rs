@@ -12,4 +12,5 @@ mod progress;
 mod queue_faults;
 mod queues;
 mod slots;
+mod steady_load;
 mod timeouts;
