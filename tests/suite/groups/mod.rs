@@ -6,6 +6,7 @@
 #![expect(clippy::unwrap_used, reason = "the helpers in this directory are test code too")]
 
 mod failover;
+mod few_sentinels;
 mod maintenance;
 mod objections;
 mod real;

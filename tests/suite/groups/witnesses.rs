@@ -56,18 +56,14 @@ async fn a_witness_that_knows_no_others_is_not_a_majority() {
 
 #[tokio::test(start_paused = true)]
 #[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
-async fn a_group_needs_3_to_64_witnesses() {
-    for count in [1, 2, 65] {
-        let (redlock, started) = (World::new(count).builder().build().unwrap(), Instant::now());
-        assert!(!redlock.lock("a").await.unwrap_err().is_worth_retrying());
-        // Too few witnesses may still be finding each other.
-        let expected = if count == 65 { 0..100 } else { 6_000..8_000 };
-        assert!(expected.contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
-        let (kind, message) = refusal(&redlock).await;
-        assert_eq!(kind, NodeErrorKind::Misconfigured);
-        let expected = format!("needs 3 to 64 sentinels, but this one has {count}");
-        assert!(message.contains(&expected), "{message}");
-    }
+async fn a_group_can_have_at_most_64_witnesses() {
+    let redlock = World::new(65).builder().build().unwrap();
+    let started = Instant::now();
+    assert!(!redlock.lock("a").await.unwrap_err().is_worth_retrying());
+    assert!(started.elapsed() < 100 * MS, "{:?}", started.elapsed());
+    let (kind, message) = refusal(&redlock).await;
+    assert_eq!(kind, NodeErrorKind::Misconfigured);
+    assert!(message.contains("needs 3 to 64 sentinels, but this one has 65"), "{message}");
     assert!(World::new(64).ready().await.has_quorum());
 }
 
