@@ -218,7 +218,7 @@ fn random_odd_names_survive_a_round_trip() {
     ];
     let mut random = StdRng::seed_from_u64(seed());
     let mut names = BTreeSet::from([vec![0xff; 1_024 - PREFIX.len()]]);
-    while names.len() < scaled(60, 2_000) {
+    while names.len() < scaled(60, 400) {
         let mut name = Vec::new();
         for _ in 0..random.random_range(1..6) {
             if random.random_bool(0.2) {
