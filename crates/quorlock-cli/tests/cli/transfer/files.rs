@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use super::site::{FAR, Site, VERSION_1, contents, file, large_file, set, string};
-use crate::support::{Started, until};
+use crate::support::Started;
 
 const DONE: &str = "quorlock:done:lock:a 1";
 
@@ -144,7 +144,8 @@ fn a_signal_stops_an_import_that_waits_for_its_input() {
     let (reader, mut writer) = std::io::pipe().unwrap();
     let mut import = Started::new(site.shell("exec quorlock import -").stdin(reader));
     writer.write_all(VERSION_1.replace("{\"count\":9}", "").as_bytes()).unwrap();
-    until("the import has begun", || site.nodes.first_value("quorlock:done:lock:migrate v1"));
+    // This exceeds the pipe's capacity, so the import is then waiting for the rest of the line.
+    writer.write_all(&vec![b' '; 3 << 19]).unwrap();
     import.process().signal(Signal::TERM);
     assert_eq!(import.wait().code(), Some(143));
 }
