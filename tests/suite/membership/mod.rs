@@ -8,6 +8,7 @@ mod node_lists;
 mod node_status;
 mod other_databases;
 mod quarantine;
+mod quarantine_checks;
 mod replaced_servers;
 mod unused_servers;
 mod unusual_servers;

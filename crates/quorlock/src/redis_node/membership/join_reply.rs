@@ -128,7 +128,7 @@ impl JoinReply {
         if self.is_accepted() { Pause::at_age(self.intact_for, now) } else { Pause::Unknown }
     }
 
-    /// Returns the explanation of the quarantine that errors show until the next check.
+    /// Returns the explanation of the quarantine that errors show.
     ///
     /// It contains no times, so that an error can list all nodes with the same reason together.
     pub(crate) fn quarantine_reason(&self, max_ttl: Duration) -> String {
