@@ -20,6 +20,7 @@ use crate::admin::{ConfirmArgs, force};
 use crate::config::{Cluster, ClusterArgs, duration, set_some, warn_about_names};
 use crate::failure::{Code, Failure};
 use crate::nodes::{WaitArgs, with_handle, with_progress};
+use crate::print::is_stderr_watched;
 #[cfg(unix)]
 use crate::unix::lock_info::{callers, check_not_nested};
 
@@ -108,7 +109,9 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
         let limit = wait.limit().map(|limit| limit.saturating_sub(started.elapsed()));
         let request = set_some(request, limit, LockRequest::wait_for);
         let lease = match with_progress(&cluster, redlock, &names, request.into_future()).await {
-            Err(Error::Held { .. }) if wait.no_wait => return Err(Failure::new(Code::Held, "")),
+            Err(Error::Held { .. }) if wait.no_wait && !is_stderr_watched() => {
+                return Err(Failure::new(Code::Held, ""));
+            }
             guard => guard?.into_lease()?,
         };
         let record = Record { lease, origin: Some(origin_of(&cluster)) };

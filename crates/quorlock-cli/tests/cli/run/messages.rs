@@ -1,6 +1,8 @@
 //! The messages that `run` prints when it waits, skips the command or loses its lock.
 
 use std::io::pipe;
+use std::os::unix::fs::MetadataExt;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
@@ -90,7 +92,7 @@ fn the_reason_for_waiting_is_printed_on_a_terminal_but_not_under_cron() {
 }
 
 #[test]
-fn giving_up_on_a_held_lock_is_reported_only_on_a_terminal() {
+fn giving_up_on_a_held_lock_is_reported_on_a_terminal_but_not_under_cron() {
     let nodes = Nodes::shared();
     let holder = Started::new(&mut nodes.script("gives-up", "echo held; sleep 300"));
     assert_eq!(holder.line(), "held");
@@ -104,12 +106,50 @@ fn giving_up_on_a_held_lock_is_reported_only_on_a_terminal() {
 }
 
 #[test]
+fn giving_up_on_a_held_lock_is_explained_in_a_pod_and_in_the_journal() {
+    let nodes = Nodes::shared();
+    let holder = Started::new(&mut nodes.script("logged", "echo held; sleep 300"));
+    assert_eq!(holder.line(), "held");
+    let skipped = "skipped: another client holds the lock";
+    for (args, status, message) in [
+        ("run --no-wait logged -- true", 75, skipped),
+        ("run --no-wait --busy-code 0 --once 1 logged -- true", 0, skipped),
+        ("hold --no-wait logged", 75, "held"),
+    ] {
+        for place in ["pod", "journal", "cron"] {
+            let log = tempfile::NamedTempFile::new().unwrap();
+            let file = log.path().metadata().unwrap();
+            let (variable, value) = match place {
+                "pod" => ("KUBERNETES_SERVICE_HOST", "set".to_owned()),
+                "journal" => ("JOURNAL_STREAM", format!("{}:{}", file.dev(), file.ino())),
+                // A job can inherit the variable from the cron daemon, whose stream is another one.
+                _ => ("JOURNAL_STREAM", "1:1".to_owned()),
+            };
+            let mut command = nodes.quorlock(args.split(' '));
+            let output = command.env(variable, value).stderr(log.reopen().unwrap()).output();
+            assert_eq!(output.unwrap().status.code(), Some(status), "{place}: {args}");
+            let logged = std::fs::read_to_string(log.path()).unwrap();
+            let is_right =
+                if place == "cron" { logged.is_empty() } else { logged.contains(message) };
+            assert!(is_right, "{place}: {args}: {logged}");
+        }
+    }
+}
+
+#[test]
 fn wait_for_group_is_explained_on_a_terminal_but_not_under_cron() {
     let nodes = Nodes::shared();
     let run = ["quorlock", "run", "--wait-for-group", "explained", "--", "sh", "-c", "sleep 60 &"];
     let mut screen = Screen::start(&run, |command| command.envs(nodes.settings()));
-    let output = nodes.script("--wait-for-group unexplained", "sleep 4 &").output().unwrap();
-    assert_eq!((output.status.code(), text(&output).as_str()), (Some(0), ""));
+    let jobs = [0, 24].map(|status| {
+        let options = format!("--wait-for-group --success-codes 24 unexplained-{status}");
+        let mut job = nodes.script(&options, &format!("sleep 4 & exit {status}"));
+        (status, job.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
+    });
+    for (status, job) in jobs {
+        let output = job.wait_with_output().unwrap();
+        assert_eq!((output.status.code(), text(&output).as_str()), (Some(0), ""), "{status}");
+    }
     screen.wait_for("quorlock still holds `explained` for process ");
 }
 
@@ -153,7 +193,7 @@ fn wait_for_nodes_limits_the_wait_for_a_quorum_in_every_mode() {
     let held = Started::new(&mut nodes.script("held", "echo held; sleep 60"));
     assert_eq!(held.line(), "held");
     let mut waits = nodes.script("--wait-for-nodes 1s held", "echo ran");
-    let mut waits = Started::new(waits.stderr(std::process::Stdio::null()));
+    let mut waits = Started::new(waits.stderr(Stdio::null()));
     // Give the waiter time to find that the lock is held.
     std::thread::sleep(Duration::from_secs(1));
     nodes.freeze_only(&[0, 2, 4]);
@@ -179,7 +219,7 @@ fn a_wrong_password_fails_without_waiting_for_nodes() {
     for options in ["", "--once 1 "] {
         let mut run = nodes.script(&format!("{options}--wait-for-nodes 10m password"), "echo ran");
         run.env("QUORLOCK_NODES", nodes.urls().replace("://", "://nobody:wrong@"));
-        let mut run = Started::new(run.stderr(std::process::Stdio::null()));
+        let mut run = Started::new(run.stderr(Stdio::null()));
         assert_eq!(run.wait().code(), Some(69));
     }
 }
