@@ -6,6 +6,7 @@ mod doctor;
 mod endpoints;
 mod groups;
 mod inspection;
+mod kubernetes;
 mod listings;
 mod manual;
 mod mismatches;
