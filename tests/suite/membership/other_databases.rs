@@ -6,16 +6,20 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use quorlock_testkit::{Cluster, scaled};
 use redis::aio::MultiplexedConnection;
-use redis::{Cmd, Value};
+use redis::{AsyncConnectionConfig, Cmd, Value};
 use tokio::time::sleep;
 
-use crate::support::{cluster, connected, patient};
+use crate::support::{BOUND, cluster, connected, patient};
 
 /// Opens a connection to database 1 on each node. The locks are in database 0.
 async fn other_databases(cluster: &Cluster) -> Vec<MultiplexedConnection> {
     let connect = cluster.nodes().iter().map(async |node| {
         let client = redis::Client::open(node.url())?;
-        let mut connection = client.get_multiplexed_async_connection().await?;
+        // The default timeouts of redis-rs are too short for a busy machine.
+        let config = AsyncConnectionConfig::new()
+            .set_connection_timeout(Some(BOUND))
+            .set_response_timeout(Some(BOUND));
+        let mut connection = client.get_multiplexed_async_connection_with_config(&config).await?;
         redis::cmd("SELECT").arg(1).exec_async(&mut connection).await?;
         redis::RedisResult::Ok(connection)
     });

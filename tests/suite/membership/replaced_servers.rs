@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorlock::{Builder, Event, NodeErrorKind, NodeStatus, Redlock};
+use quorlock::{Builder, Event, Guard, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::task::JoinSet;
 
@@ -22,8 +22,13 @@ const NODES: usize = 5;
 const TTL: Duration = Duration::from_secs(2);
 
 /// Acquires and releases a lock until `is_running` is cleared, and returns the number of
-/// acquisitions. Asserts that neither this lock nor the lock called `held` ever has two holders.
-async fn contend(redlock: Redlock, inside: Arc<AtomicUsize>, is_running: Arc<AtomicBool>) -> usize {
+/// acquisitions. Asserts that neither this lock nor the lock of `held` ever has two holders.
+async fn contend(
+    redlock: Redlock,
+    held: Arc<Guard>,
+    inside: Arc<AtomicUsize>,
+    is_running: Arc<AtomicBool>,
+) -> usize {
     let mut taken = 0;
     while is_running.load(Ordering::SeqCst) {
         match redlock.try_lock("work").await {
@@ -36,8 +41,12 @@ async fn contend(redlock: Redlock, inside: Arc<AtomicUsize>, is_running: Arc<Ato
             }
             _ => tokio::time::sleep(Duration::from_millis(5)).await,
         }
-        let held = redlock.try_lock("held").await;
-        assert!(!matches!(held, Ok(Some(_))), "two holders of `held`");
+        let second = redlock.try_lock("held").await;
+        if !held.is_valid() {
+            let reason = held.lost().await;
+            panic!("`held` was lost: {reason:?}");
+        }
+        assert!(!matches!(second, Ok(Some(_))), "two holders of `held`");
     }
     taken
 }
@@ -62,12 +71,13 @@ async fn a_held_lock_survives_replacing_every_server_under_load() {
     let (events, competitor_events) = (Events::default(), Events::default());
     let redlock = handle(&events);
     redlock.bootstrap().await.unwrap();
-    let guard = redlock.lock("held").await.unwrap();
+    let guard = Arc::new(redlock.lock("held").await.unwrap());
     let (inside, is_running) = (Arc::<AtomicUsize>::default(), Arc::new(AtomicBool::new(true)));
     let mut competitors = JoinSet::new();
     for _ in 0..2 {
         competitors.spawn(contend(
             handle(&competitor_events),
+            Arc::clone(&guard),
             Arc::clone(&inside),
             Arc::clone(&is_running),
         ));
@@ -95,7 +105,7 @@ async fn a_held_lock_survives_replacing_every_server_under_load() {
     assert!(guard.is_valid());
     let key = "replaced/held";
     eventually("every new server has the key", async || holders(&new, key).await == "11111").await;
-    guard.release().await.unwrap();
+    Arc::into_inner(guard).unwrap().release().await.unwrap();
 }
 
 /// Returns a builder that reaches `nodes` through `net`.

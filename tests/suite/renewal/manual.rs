@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::embedded::commands;
 use crate::support::{
-    Events, MINUTE, MS, SOMEBODY, TTL, assert_no_residue, cluster, delete, eventually, gray_code,
-    has, occupy, owners, patient, pattern, pipes, pttls,
+    Events, MINUTE, MS, SOMEBODY, TTL, assert_no_residue, cluster, connected, delete, eventually,
+    gray_code, has, occupy, owners, patient, pattern, pipes, pttls,
 };
 
 /// The one-way latency of a slow link.
@@ -139,24 +139,21 @@ async fn g6_a_lock_whose_keys_are_gone_on_a_majority_is_not_restored() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn g5_the_renewal_task_reports_a_lost_majority_before_the_validity_ends() {
-    let cluster = cluster(5).await;
-    let (redlock, events) = observed_handle(&cluster);
-    let guard = redlock.lock("invoice:42").ttl(2 * TTL).await.unwrap();
-    eventually("every node holds the lock", async || {
-        owners(&cluster, "invoice:42", 0).await == "ooooo"
-    })
-    .await;
-    let deadline = guard.valid_until().unwrap();
-    delete(&cluster, 0b0_0111, "invoice:42").await;
-    assert_eq!(guard.lost().await, LostReason::MajorityGone);
-    assert!(
-        Instant::now().into_std() < deadline,
-        "the loss should be reported before the deadline"
-    );
-    settle(&cluster, &redlock, 0).await;
-    assert_eq!(owners(&cluster, "invoice:42", 0).await, "---oo", "no node should be repaired");
+    let (nodes, _net, builder) = pipes(5);
+    let (redlock, events) = connected(builder, 5).await;
+    let guard = redlock.lock("invoice:42").await.unwrap();
+    sleep(MS).await;
+    // There is no await between the deletions, so no repair can undo one of them.
+    for node in &nodes[..3] {
+        assert_eq!(node.run(&["DEL", "invoice:42"]).int(), Some(1));
+    }
+    let lost = timeout(guard.valid_for() - MS, guard.lost()).await;
+    assert_eq!(lost, Ok(LostReason::MajorityGone));
+    sleep(10 * MS).await;
+    let keys = nodes.iter().filter_map(|node| node.run(&["EXISTS", "invoice:42"]).int());
+    assert_eq!(keys.collect::<Vec<_>>(), [0, 0, 0, 1, 1], "no node should be repaired");
     let repaired = events.count(|event| matches!(event, Event::Repaired { .. }));
     assert_eq!(repaired, 0);
     let names_nodes = |event: &Event| matches!(event, Event::ExtendFailed { failures, .. } if failures.len() == 3);
