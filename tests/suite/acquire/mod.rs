@@ -3,6 +3,7 @@
 mod any_of;
 mod basics;
 mod command_counts;
+mod every_kind;
 mod foreign_keys;
 mod invalid_input;
 mod other_servers;

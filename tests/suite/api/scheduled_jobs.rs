@@ -11,14 +11,12 @@ use quorlock_testkit::{Backend, skip};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::support::embedded::PausedClock;
+use crate::support::embedded::{PausedClock, START_OF_NODE_CLOCKS};
 use crate::support::{
     Events, MAX_TTL, MINUTE, MS, TTL, pipes, plaintext_cluster, redlock_as, set_user,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
-/// The time at which the clocks of simulated nodes start: 22:13:20 on November 14, 2023.
-const START_OF_NODE_CLOCKS: Duration = Duration::from_secs(1_700_000_000);
 /// The key of the record of job `a`'s latest run.
 const KEY: &str = "quorlock:done:a latest ";
 

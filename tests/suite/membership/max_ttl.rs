@@ -256,3 +256,25 @@ async fn a_client_that_adopts_max_ttl_does_not_mistake_a_busy_server_for_a_misma
     let error = builder.build().unwrap().try_lock("a").await.unwrap_err();
     assert!(error.is_worth_retrying(), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_cannot_be_listed_keep_their_value() {
+    let rollout = Rollout::new();
+    let client = |max_ttl| {
+        let rule = |words: &[String]| match words.first() {
+            Some(word) if word == "CLIENT" => Action::reject("NOPERM denied"),
+            _ => Action::Forward,
+        };
+        rollout.builder(max_ttl).connector(intercept(&rollout.net, rule)).build().unwrap()
+    };
+    let old = client(OLD);
+    old.lock("a").run(async {}).await.unwrap();
+    let record = rollout.record();
+
+    let new = client(NEW);
+    let error = new.lock("a").wait_for(MINUTE).await.unwrap_err();
+    assert!(error.to_string().contains("CLIENT LIST"), "{error}");
+    sleep(3 * OLD).await;
+    assert_eq!(rollout.record(), record);
+    assert!(old.try_lock("a").await.unwrap().is_some());
+}

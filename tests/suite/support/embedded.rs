@@ -10,6 +10,9 @@ use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
 
 use crate::support::{MAX_TTL, MINUTE, MS, TTL};
 
+/// The time at which the clocks of simulated nodes start: 22:13:20 on November 14, 2023.
+pub(crate) const START_OF_NODE_CLOCKS: Duration = Duration::from_secs(1_700_000_000);
+
 /// A clock whose wall-clock time also follows tokio's paused time, so that a transferred lease
 /// ages.
 #[derive(Debug)]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use rcgen::{Certificate, KeyPair};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
@@ -47,6 +48,12 @@ impl TlsProxy {
     pub(crate) async fn in_front_of(&self, node: SocketAddr) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port should be free");
         let address = listener.local_addr().expect("the listener should be bound");
+        self.serve(Arc::new(listener), node);
+        address
+    }
+
+    /// Forwards the connections of `listener` to `node`, and returns the task that accepts them.
+    pub(crate) fn serve(&self, listener: Arc<TcpListener>, node: SocketAddr) -> JoinHandle<()> {
         let acceptor = self.0.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -56,7 +63,6 @@ impl TlsProxy {
                     copy_bidirectional(&mut client, &mut TcpStream::connect(node).await?).await
                 });
             }
-        });
-        address
+        })
     }
 }
