@@ -18,6 +18,7 @@ use crate::config::{Cluster, Withheld};
 use crate::failure::Code;
 use crate::nodes::CLOSE_TIMEOUT;
 use crate::print::{format, say};
+use crate::run::emptied_output::EmptiedOutput;
 use crate::run::link::{Link, Notice, Outcome, Report, socket_pair};
 use crate::run::shutdown::{LOSS_ADVICE, launcher_kills_at, pause_message, time_to_kill};
 use crate::run::{RunArgs, supervisor};
@@ -41,10 +42,14 @@ const PAUSE_THRESHOLD: Duration = Duration::from_millis(100);
 /// Runs the command under the lock and exits the same way as the command.
 pub(crate) fn run(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> ExitCode {
     let restore_terminal = save_terminal();
-    let outcome = start(cluster, args, withheld).unwrap_or_else(|error| {
+    let emptied_output = EmptiedOutput::detect(args);
+    let (outcome, has_run) = start(cluster, args, withheld).unwrap_or_else(|error| {
         say(format_args!("failed to start: {error}"));
-        Outcome::Exit(Code::Misuse as u8)
+        (Outcome::Exit(Code::Misuse as u8), false)
     });
+    if !has_run && let Some(output) = emptied_output {
+        output.warn();
+    }
     match outcome {
         Outcome::Exit(code) => code.into(),
         // A shell that also received Ctrl-C aborts its loop only if its child dies from the signal.
@@ -58,7 +63,8 @@ pub(crate) fn run(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> Exi
     }
 }
 
-fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<Outcome> {
+/// Starts the supervisor, and returns the outcome and whether the command has run.
+fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<(Outcome, bool)> {
     // The supervisor cannot look these up itself, because `/proc` may hide this process from it.
     let callers = callers();
     signals::block()?;
@@ -80,6 +86,7 @@ fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<O
             child_events: signals::child_events()?,
             alarm: Alarm::new()?,
             valid_until,
+            has_run: false,
         };
         // This step comes last. If an earlier one fails, the supervisor exits without a message,
         // and the command never starts.
@@ -89,7 +96,8 @@ fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<O
         let sent = launcher.supervisor.send_setup(descriptors, &settings);
         sent.step("send the settings to `ql-keeper`")?;
         close_stdin_and_stdout();
-        Ok(launcher.run(process).await)
+        let outcome = launcher.run(process).await;
+        Ok((outcome, launcher.has_run))
     });
     // When PID 1 exits, the kernel kills the supervisor, which may still have releases to deliver.
     let limit =
@@ -109,10 +117,12 @@ struct Launcher {
     child_events: unix::Signal,
     alarm: Alarm,
     valid_until: ValidUntil,
+    /// Whether the command has been started.
+    has_run: bool,
 }
 
 impl Launcher {
-    async fn run(mut self, supervisor: Pid) -> Outcome {
+    async fn run(&mut self, supervisor: Pid) -> Outcome {
         let mut under_lock = None;
         let mut validity = Duration::ZERO;
         let mut consequence = "before the command started";
@@ -122,9 +132,11 @@ impl Launcher {
                 biased;
                 report = self.supervisor.next() => match report {
                     Some(Report::Started { command }) => {
+                        self.has_run = true;
                         under_lock = Pid::from_raw(command).map(|command| Tree { command });
                         validity = self.kill_at().unwrap_or_default().saturating_sub(boot_time());
                     }
+                    Some(Report::NeverRan) => self.has_run = false,
                     Some(Report::Stopped) => {
                         signals::stop();
                         self.supervisor.send(&Notice::Resumed);

@@ -41,6 +41,8 @@ pub(crate) enum Notice {
 pub(crate) enum Report {
     /// The lock is held and the command is starting. The launcher begins to watch the deadline.
     Started { command: i32 },
+    /// The command that was starting could not be executed.
+    NeverRan,
     /// The command was stopped, for example by Ctrl-Z. The launcher must not stop before this
     /// message, because the shell takes back the terminal as soon as it does.
     Stopped,

@@ -6,6 +6,7 @@
 mod at_most;
 mod cron;
 mod due;
+mod emptied_output;
 mod exit_codes;
 mod groups;
 mod history;
@@ -19,6 +20,7 @@ mod namespaces;
 mod once;
 mod planned_failovers;
 mod quarantine;
+mod recipes;
 mod schedules;
 mod screen;
 mod setup;

@@ -1,0 +1,88 @@
+//! The warning that `> FILE` has emptied a file for a command that never started.
+
+use std::fs;
+use std::os::unix::process::ExitStatusExt;
+use std::process::Stdio;
+
+use quorlock_testkit::manual_page;
+use rustix::process::Signal;
+use tempfile::tempdir;
+
+use crate::support::{Nodes, Started, text};
+
+/// The remedy that the warning suggests.
+const REMEDY: &str = "sh -c 'COMMAND > FILE'";
+
+/// Runs `script`, and returns its exit status and the number of warnings, including those in `file`.
+fn status_and_warnings(script: &str) -> (i32, usize) {
+    let directory = tempdir().unwrap();
+    let output = Nodes::shared().shell(script).current_dir(&directory).output().unwrap();
+    let file = fs::read_to_string(directory.path().join("file")).unwrap_or_default();
+    (output.status.code().unwrap(), (text(&output) + &file).matches(REMEDY).count())
+}
+
+fn hold(name: &str) -> Started {
+    let mut command = Nodes::shared().script(name, "echo held; read line");
+    let holder = Started::new(command.stdin(Stdio::piped()).stderr(Stdio::null()));
+    assert_eq!(holder.line(), "held");
+    holder
+}
+
+#[test]
+fn a_run_once_job_warns_only_if_its_command_does_not_start() {
+    let _holder = hold("emptied-held");
+    for (arguments, status, warnings) in [
+        ("--once 1 emptied -- false", 1, 0),
+        ("--once 1 emptied -- sh -c 'exit 127'", 127, 0),
+        ("--once 1 --max-hold 50ms emptied -- sleep 30", 124, 0),
+        ("--once 1 emptied -- /no/such/program", 127, 1),
+        ("--once 1 emptied -- echo data", 0, 0),
+        ("--once 1 emptied -- echo data", 0, 1),
+        ("--once 1 emptied -- pwd", 125, 1),
+        ("--once 1 --force emptied -- echo data", 0, 0),
+        ("--once 2 --ttl 1h emptied -- echo data", 125, 1),
+        ("--schedule 02:00 --timezone Mars/Olympus emptied -- echo data", 125, 1),
+        ("--once 1 --no-wait emptied-held -- echo data", 75, 1),
+        ("--no-wait emptied-held -- echo data", 75, 0),
+    ] {
+        let script = format!("quorlock run {arguments} >file");
+        assert_eq!(status_and_warnings(&script), (status, warnings), "{script}");
+    }
+}
+
+#[test]
+fn a_job_that_is_terminated_while_it_waits_warns_and_dies_from_the_signal() {
+    let _holder = hold("emptied-waiting");
+    let directory = tempdir().unwrap();
+    let script = "exec quorlock run --once 1 emptied-waiting -- echo data 2>&1 >file";
+    let mut waiter = Started::new(Nodes::shared().shell(script).current_dir(&directory));
+    waiter.process().child();
+    waiter.process().signal(Signal::TERM);
+    assert_eq!(waiter.wait().signal(), Some(Signal::TERM.as_raw()));
+    assert!(waiter.line().contains(REMEDY));
+}
+
+#[test]
+fn the_usual_ways_of_logging_stay_silent() {
+    for form in [
+        "JOB",
+        "JOB >>file",
+        "JOB >file 2>&1",
+        "JOB >/dev/null",
+        "JOB 1<>file",
+        "JOB | cat",
+        "{ echo starting; JOB; } >file",
+    ] {
+        let script = form.replace("JOB", "quorlock run --once 1 emptied-log -- echo data");
+        assert_eq!(status_and_warnings(&script), (0, 0), "{form}");
+    }
+}
+
+#[test]
+fn the_redirection_in_the_manual_keeps_the_file_when_a_start_is_skipped() {
+    let mut snippets = manual_page("cron-jobs.md").split('`');
+    let command = snippets.find(|it| it.starts_with("-- sh -c 'dump ")).unwrap();
+    let command = command.replace("'dump ", "'echo data ");
+    let job = format!("quorlock run --once 1 emptied-manual {command}");
+    assert_eq!(status_and_warnings(&format!("{job} && {job} && test -s dump.sql")), (0, 0));
+}
