@@ -3,9 +3,32 @@
 //! One worker is killed after it has charged an invoice but before it has recorded the payment, and
 //! another is frozen at the same point.
 //!
-//! `serve` is the `main` function of a worker, which "Charge a payment only once" in
-//! `docs/library.md` explains. The `scenario` module starts the workers, injects the faults and
-//! counts the charges.
+//! `serve` is the `main` function of a worker. The `scenario` module starts the workers, injects the
+//! faults and counts the charges. A worker pays an invoice in four steps:
+//!
+//! 1. It acquires the invoice's lock with `try_lock(name).fenced()`, and moves on if another worker
+//!    holds it.
+//! 2. It sets the invoice's state to `begun` and stores its token, unless the invoice is paid or has
+//!    a newer token.
+//! 3. It asks the bank to charge the invoice, with the invoice's ID as the idempotency key.
+//! 4. It sets the state to `paid`, if the invoice still has its token.
+//!
+//! Each part prevents a different failure:
+//!
+//! - The lock stops two workers from contacting the bank about one invoice at the same time, unless
+//!   one of them loses the lock during a payment.
+//! - The `begun` state shows, after a crash, which invoices may have been charged.
+//! - The idempotency key is the same for every attempt, so a retry does not charge again.
+//! - The fencing token stops a frozen worker from overwriting newer records when it resumes.
+//! - On `SIGTERM`, a worker finishes its payment and calls `close`, so a deployment neither
+//!   interrupts a payment nor leaves its lock behind, provided that it waits for the process to exit.
+//!
+//! Banks forget idempotency keys, [often after a day](https://docs.stripe.com/api/idempotent_requests).
+//! The program therefore stops retrying a payment after 20 hours, and a person must check it.
+//! **A worker that stays frozen until the bank has forgotten the key may charge again.**
+//!
+//! In a real system, record a declined payment as a separate state. Also use a database server,
+//! because a worker that freezes while writing to SQLite blocks all the others.
 //!
 //! ```sh
 //! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example payment

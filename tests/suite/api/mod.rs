@@ -20,4 +20,6 @@ mod run_once;
 mod scheduled_jobs;
 mod secrets;
 mod several_runtimes;
+mod stampede;
+mod waiting_advice;
 mod work_methods;
