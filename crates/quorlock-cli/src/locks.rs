@@ -10,6 +10,7 @@ use anstyle::Style;
 use clap::Args;
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
+use quorlock::seam::cli::transfer::unless_frozen;
 use quorlock::seam::cli::{MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX};
 use quorlock::tools::MEMBERSHIP_KEY_PREFIX;
 use quorlock::{Holder, Holders, NodeError, Redlock, Resources};
@@ -99,7 +100,8 @@ async fn scan(
         let script = ["EVAL", include_str!("scan.lua"), "1", &record];
         let command =
             [&script[..], &[&cursor, &pattern, &count, RESERVED_PREFIX, &longest]].concat();
-        let mut reply = redlock.raw_command(node, &command).await?.into_iter();
+        let reply = redlock.raw_command(node, &command);
+        let mut reply = unless_frozen(redlock, node, reply).await?.into_iter();
         cursor = reply.next().unwrap_or_default();
         let found = reply.filter_map(|key| Some(unescape(&key)?.get(prefix.len()..)?.to_vec()));
         names.extend(

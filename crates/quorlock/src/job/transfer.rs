@@ -1,16 +1,17 @@
 //! Gives `quorlock export` and `quorlock import` access to the records on each node.
 
-use std::sync::Arc;
+use futures::TryFutureExt;
 
 use crate::error::{Error, Failure, NodeError, NodeErrorKind};
 use crate::handle::Redlock;
 use crate::job::completion::Success;
-use crate::lock::client::Client;
+use crate::quorum::settings::NO_QUORUM_LIMIT;
+use crate::runtime::clock::saturating_add;
 
 /// One node, as a store of records.
 #[derive(Debug)]
 pub struct RecordStore {
-    client: Arc<Client>,
+    redlock: Redlock,
     index: usize,
 }
 
@@ -26,36 +27,59 @@ impl RecordStore {
         client.check_open()?;
         let count = client.nodes.len();
         client.nodes.connect(count).await;
-        Ok((0..count).map(|index| Self { client: Arc::clone(client), index }).collect())
+        Ok((0..count).map(|index| Self { redlock: redlock.clone(), index }).collect())
     }
 
     /// Returns the name of the node.
     pub fn node_name(&self) -> &str {
-        &self.client.nodes.names[self.index]
+        &self.redlock.client.nodes.names[self.index]
     }
 
     /// Runs a script that replies with an array of strings, which need not be UTF-8.
     ///
     /// # Errors
     ///
-    /// Fails if the script does, or if the node is down or refused. The script may have run.
+    /// Fails if the script does, or if the node is down, is refused or does not reply in time. The
+    /// script may have run.
     pub async fn run_script(
         &self,
         script: &str,
         keys: &[&[u8]],
         args: &[Vec<u8>],
     ) -> Result<Vec<Vec<u8>>, NodeError> {
-        let reply = match self.client.nodes.list[self.index].history() {
-            Ok(store) => store.eval(script, keys, args).await,
-            Err(failure) => Err(failure),
-        };
-        reply.map_err(|failure| NodeError::new(&self.client.nodes.names[self.index], failure))
+        let nodes = &self.redlock.client.nodes;
+        let to_error = |failure| NodeError::new(&nodes.names[self.index], failure);
+        let store = nodes.list[self.index].history().map_err(to_error)?;
+        let reply = store.eval(script, keys, args).map_err(to_error);
+        unless_frozen(&self.redlock, self.node_name(), reply).await
     }
 
     /// Returns an error for a problem that the caller has found on this node.
     pub fn node_error(&self, kind: NodeErrorKind, why: &str) -> NodeError {
         let failure = Failure::with_source(kind, why.to_owned());
-        NodeError::new(&self.client.nodes.names[self.index], failure)
+        NodeError::new(&self.redlock.client.nodes.names[self.index], failure)
+    }
+}
+
+/// Awaits the `reply` of `node` to a step of a scan or an import. The connection itself notices a
+/// frozen server only while lock requests are in flight.
+///
+/// # Errors
+///
+/// Fails if the reply is an error, or does not arrive in time.
+pub async fn unless_frozen<T>(
+    redlock: &Redlock,
+    node: &str,
+    reply: impl Future<Output = Result<T, NodeError>>,
+) -> Result<T, NodeError> {
+    let clock = &redlock.client.nodes.clock;
+    let end = saturating_add(clock.now(), redlock.time_limit().max(NO_QUORUM_LIMIT));
+    tokio::select! {
+        biased;
+        reply = reply => reply,
+        () = clock.sleep_until(end) => {
+            Err(NodeError::new(&node.into(), Failure::from(NodeErrorKind::NoAnswer)))
+        }
     }
 }
 

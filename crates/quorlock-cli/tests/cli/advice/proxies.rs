@@ -148,3 +148,17 @@ fn a_proxy_without_client_list() {
 fn a_proxy_without_keyless_scripts() {
     check(is_keyless_script);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_gives_up_on_a_node_that_stops_replying_during_the_scan() {
+    let cluster = Cluster::builder(1).backend(Backend::Embedded).unpooled().start().await.unwrap();
+    let is_scan = |words: &[String]| words[0] == "EVAL" && words[1].contains("'SCAN'");
+    let stall = Action::Delay(Duration::from_secs(25)).when(is_scan);
+    let proxy = CommandProxy::start(cluster.node(0).addr(), stall);
+    // The checks during a quarantine would notice the silence by themselves.
+    cluster.bootstrap("", MAX_TTL).await.unwrap();
+    let url = format!("redis://{}", proxy.addr());
+    let output = quorlock(&url, &["locks"]).output().unwrap();
+    assert_eq!(output.status.code(), Some(69), "{}", text(&output));
+    assert!(text(&output).contains("cannot scan"), "{}", text(&output));
+}

@@ -50,13 +50,19 @@ fn an_export_without_records_or_without_space_keeps_the_old_file() {
 /// Causes `fault` while an export waits for its reader, and expects an export without a count.
 fn assert_spoils_export(site: &Site, fault: impl FnOnce()) {
     site.import(large_file(), 0);
-    let mut command = site.shell("exec quorlock export -");
+    let mut command = site.shell("exec timeout 120 quorlock export -");
     let mut export = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     export.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     fault();
     let output = export.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(69));
     assert!(!text(&output).contains("\"count\""));
+}
+
+#[test]
+fn a_node_that_freezes_does_not_make_an_export_hang() {
+    let site = Site::new(1);
+    assert_spoils_export(&site, || site.nodes.freeze_only(&[0]));
 }
 
 #[test]
@@ -91,6 +97,23 @@ fn a_failover_during_an_export_is_a_failure_of_the_node() {
             record.ok().filter(|record| record.contains(&id))
         });
     });
+}
+
+#[test]
+fn a_node_that_freezes_during_an_import_does_not_keep_the_records_from_the_others() {
+    let site = Site::new(3);
+    let mut command = site.shell("exec quorlock import -");
+    let mut import = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let (records, _) = VERSION_1.trim_end().rsplit_once('\n').unwrap();
+    writeln!(import.stdin.as_ref().unwrap(), "{records}").unwrap();
+    until("the import has begun", || site.nodes.first_value("quorlock:done:lock:migrate v1"));
+    site.nodes.freeze_only(&[2]);
+    let last = string("quorlock:fence:lock:last", "7");
+    writeln!(import.stdin.take().unwrap(), "{last}\n{{\"count\":10}}").unwrap();
+    let status = until("the import exits", || import.try_wait().unwrap());
+    assert_eq!(status.code(), Some(69));
+    assert!(text(&import.wait_with_output().unwrap()).contains("records into 2 nodes"));
+    assert_eq!(site.nodes.first_value("quorlock:fence:lock:last").as_deref(), Some("7"));
 }
 
 #[test]
