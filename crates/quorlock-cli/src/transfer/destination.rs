@@ -2,6 +2,8 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Write, stdout};
+#[cfg(unix)]
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -32,8 +34,8 @@ impl Destination {
             return Ok(Self::Stream(wait_for(path.display(), open)?.into()));
         }
         // This also rejects a directory, a write-protected file and a loop of symlinks.
-        let permissions = match open() {
-            Ok(existing) => Some(existing.metadata()?.permissions()),
+        let existing = match open() {
+            Ok(existing) => Some(existing.metadata()?),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
@@ -45,8 +47,11 @@ impl Destination {
         let temporary =
             tempfile::NamedTempFile::with_prefix_in(".quorlock-", directory_of(&target));
         let (file, temporary) = temporary?.into_parts();
-        if let Some(permissions) = permissions {
-            file.set_permissions(permissions)?;
+        if let Some(existing) = existing {
+            // An export under sudo must not take the file from its owner. Only root may do this.
+            #[cfg(unix)]
+            let _ = fchown(&file, Some(existing.uid()), Some(existing.gid()));
+            file.set_permissions(existing.permissions())?;
         }
         Ok(Self::Replacement { file: file.into(), temporary, target })
     }

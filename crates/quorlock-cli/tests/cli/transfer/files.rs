@@ -2,10 +2,11 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::process::Stdio;
 
 use nix::pty::openpty;
+use quorlock_testkit::skip;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -136,6 +137,20 @@ fn symlinks_pipes_and_descriptors_are_written_to_and_not_replaced() {
     assert_eq!(["new", "old"].map(mode), [0o600, 0o640]);
     assert_eq!(site.run("quorlock export - | quorlock import -", 0), "");
     assert_eq!(site.run("{ quorlock export -; echo $? >&2; } | true", 0), "141\n");
+}
+
+#[test]
+fn a_file_that_root_replaces_keeps_its_owner() {
+    let site = Site::new(1);
+    let backup = site.path("backup");
+    fs::write(&backup, "old").unwrap();
+    if chown(&backup, Some(1), Some(2)).is_err() {
+        return skip("only root can change the owner of a file");
+    }
+    site.import(VERSION_1, 0);
+    site.run("quorlock export backup", 0);
+    let replaced = backup.metadata().unwrap();
+    assert_eq!((replaced.uid(), replaced.gid()), (1, 2));
 }
 
 #[test]

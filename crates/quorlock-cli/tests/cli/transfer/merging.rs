@@ -48,9 +48,10 @@ fn the_newer_value_and_the_later_expiry_win_in_either_order() {
             expected.push((key, newer));
         }
     }
-    let combined = "quorlock:done:lock:combined latest ";
-    records
-        .extend([string(combined, &succeeded), string(combined, &latest(TUESDAY, "1;deaths=0"))]);
+    let combined = ["quorlock:done:lock:forward latest ", "quorlock:done:lock:backward latest "];
+    let failed = latest(TUESDAY, "1;deaths=0");
+    records.extend([string(combined[0], &succeeded), string(combined[0], &failed)]);
+    records.extend([string(combined[1], &failed), string(combined[1], &succeeded)]);
 
     let site = Site::new(1);
     assert_eq!(site.import(file(&records), 0), "");
@@ -58,8 +59,10 @@ fn the_newer_value_and_the_later_expiry_win_in_either_order() {
         assert_eq!(site.query::<String>(&["GET", &key]), *value, "{key}");
         assert!(site.query::<i64>(&["PTTL", &key]) > FAR, "{key}");
     }
-    let value: String = site.query(&["GET", combined]);
-    assert!(value.contains(&format!("run={TUESDAY}")) && value.ends_with(MONDAY), "{value}");
+    for key in combined {
+        let value: String = site.query(&["GET", key]);
+        assert!(value.contains(&format!("run={TUESDAY}")) && value.ends_with(MONDAY), "{value}");
+    }
 }
 
 #[test]

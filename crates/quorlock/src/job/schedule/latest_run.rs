@@ -157,13 +157,12 @@ pub fn merge_latest_runs(imported: &str, stored: &str, now: Timestamp) -> Option
     let old = LatestRun::parse(stored, now)?;
     // The attempts are counted from zero after a loss of data, so a success takes precedence.
     let rank = |it: &LatestRun| (it.run.at, !it.is_unfinished(), it.progress());
-    if rank(&new) <= rank(&old) {
-        return None;
+    let is_imported_newer = rank(&new) > rank(&old);
+    let (newer, older) = if is_imported_newer { (new, old) } else { (old, new) };
+    if older.success_due() > newer.success_due() {
+        return Some(LatestRun { success: older.success, ..newer }.format(now));
     }
-    if old.success_due() > new.success_due() {
-        return Some(LatestRun { success: old.success, ..new }.format(now));
-    }
-    Some(imported.to_owned())
+    is_imported_newer.then(|| imported.to_owned())
 }
 
 fn format_run(run: &Run) -> String {
