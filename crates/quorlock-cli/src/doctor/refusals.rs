@@ -37,9 +37,14 @@ fn unusable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
     let has_no_primary = node.survey.as_ref().is_some_and(|survey| survey.primary.is_none());
     if has_no_primary || fault.kind == NodeErrorKind::Unconfirmed {
         let mut problem = unconfirmed(&fault.message);
-        if node.access.address.is_cluster() && fault.cause == Some(Cause::TooFewWitnesses) {
-            let fix = "add members, or use a plain `redis://` or `rediss://` URL\n\
-                       (\"One managed Redis\" in docs/deployment.md)";
+        if fault.cause == Some(Cause::TooFewWitnesses) {
+            let fix = if node.access.address.is_cluster() {
+                "add members, or use a plain `redis://` or `rediss://` URL\n\
+                 (\"One managed Redis\" in docs/deployment.md)"
+            } else {
+                "add sentinels, or wait for them if they are still starting\n\
+                 (docs/sentinel-and-cluster.md)"
+            };
             problem.fix = fix.into();
         }
         return problem;

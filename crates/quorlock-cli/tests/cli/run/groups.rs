@@ -7,6 +7,7 @@ use serde_json::Value;
 use tokio::task::spawn_blocking;
 
 use crate::environment::cli;
+use crate::support::text;
 
 async fn quorlock(url: String, args: &'static str) -> Output {
     let mut command = cli();
@@ -103,4 +104,19 @@ async fn doctor_shows_the_url_of_a_sentinel_and_reports_dead_sentinels() {
             "{report}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_group_with_one_sentinel_is_explained_without_waiting_for_others() {
+    let Some(group) = Group::sentinel().sentinels(1).start_or_skip().await.unwrap() else { return };
+    for args in
+        ["doctor", "status", "locks", "export -", "run --wait-for-nodes 3s --once 1 a -- true"]
+    {
+        let output = quorlock(group.url(), args).await;
+        let message = text(&output).split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(!output.status.success(), "{args}: {message}");
+        assert!(message.contains("sentinels, but this one has 1"), "{args}: {message}");
+    }
+    let (errors, _) = doctor(group.url()).await;
+    assert!(errors.concat().contains("add sentinels"), "{errors:?}");
 }
