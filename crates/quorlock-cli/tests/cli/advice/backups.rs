@@ -15,7 +15,8 @@ fn a_backup_restores_the_records_of_a_server_that_has_lost_its_data() {
     fs::create_dir(&backups).unwrap();
     let step = |index| listing("maintenance.md", "Back up and restore", index).replace("/var/", "");
     let line = step(0);
-    let command = line.splitn(6, ' ').last().unwrap();
+    // cron's `PATH` lacks this directory, so the line has to name it.
+    let (_, command) = line.split_once(" root /usr/local/bin/").unwrap();
     assert!(!command.replace("\\%", "").contains('%'), "cron ends a command at `%`");
     let back_up_on = |day| format!("date() {{ echo {day}; }}; {}", command.replace("\\%", "%"));
     client.run(&back_up_on("2026-12-23"));
