@@ -7,7 +7,7 @@ use quorlock::{Builder, Error, InvalidInput, LockRequest, Redlock, Retry};
 use quorlock_testkit::Cluster;
 
 use crate::support::{
-    BOUND, MINUTE, MS, builder_for, eventually, holders, node_name, patient, proxied,
+    BOUND, MINUTE, MS, all_vote, builder_for, eventually, holders, node_name, patient, proxied,
 };
 
 const TOO_LONG: Duration = Duration::from_millis((1 << 53) + 1);
@@ -216,6 +216,9 @@ async fn g8_an_extend_with_an_invalid_ttl_is_rejected_and_leaves_the_lock_valid(
 async fn values_just_within_the_limits_are_accepted() {
     let cluster = proxied(5).await;
     let redlock = patient(&cluster).without_quarantine().build().unwrap();
+    // A node that is still connecting would get no keys, and yet count toward the release.
+    redlock.connect().await.unwrap();
+    all_vote(&redlock, 5).await;
     let most: Vec<_> = (0..64).map(|i| format!("invoice:{i}")).collect();
     let guard = redlock.lock(most).await.unwrap();
     assert_eq!(guard.resources().names().count(), 64);
