@@ -4,11 +4,11 @@ use std::fs;
 use std::io::{Read, Write};
 use std::process::Stdio;
 
-use quorlock_testkit::group::{Failover, Group};
+use quorlock_testkit::group::{self, Failover, Group};
 use quorlock_testkit::{Backend, Cluster, skip};
 use tokio::runtime::Runtime;
 
-use super::site::{FAR, Site, VERSION_1, file, large_file, set, string};
+use super::site::{FAR, Site, VERSION_1, contents, file, large_file, set, string};
 use crate::support::{text, until};
 
 /// Runs an export to `backup` that must fail, and must leave the directory as it was.
@@ -30,6 +30,15 @@ fn an_export_needs_a_majority_and_an_import_needs_every_node() {
     assert_eq!(site.run("grep -c 'migrate v1' backup", 0), "2\n");
     let message = site.import(VERSION_1.replace("count", "x"), 125);
     assert!(message.contains(&failed) && message.contains("line 11:"), "{message}");
+    site.nodes.crash(1);
+    assert_keeps_backup(&site, "quorlock export backup", 69);
+}
+
+#[test]
+fn half_of_the_nodes_are_too_few_for_an_export() {
+    let site = Site::new(4);
+    site.import(VERSION_1, 0);
+    site.nodes.crash(0);
     site.nodes.crash(1);
     assert_keeps_backup(&site, "quorlock export backup", 69);
 }
@@ -97,6 +106,35 @@ fn a_failover_during_an_export_is_a_failure_of_the_node() {
             record.ok().filter(|record| record.contains(&id))
         });
     });
+}
+
+#[test]
+fn both_commands_fail_until_a_slot_migration_has_finished() {
+    let runtime = Runtime::new().unwrap();
+    let cluster = Group::cluster().replicas(0).least_rights();
+    let Some(cluster) = runtime.block_on(cluster.start_or_skip()).unwrap() else { return };
+    let mut site = Site::new(1);
+    site.urls = cluster.url();
+    let quorlock = |args| format!("QUORLOCK_PREFIX='{}' quorlock {args}", group::PREFIX);
+    let import = quorlock("import --from-prefix lock: input");
+    let records = ["quorlock:done:lock:a 1", "quorlock:fence:lock:a"].map(|key| string(key, "1"));
+    fs::write(site.path("input"), file(&records)).unwrap();
+    site.run(&import, 0);
+    let before = site.run(&quorlock("export -"), 0);
+
+    let source = runtime.block_on(cluster.primary()).unwrap();
+    let target = runtime.block_on(cluster.other_shard(source)).unwrap();
+    let migration = runtime.block_on(cluster.begin_migration(source, target)).unwrap();
+    runtime.block_on(migration.move_keys(|key| key.starts_with("quorlock:done:"))).unwrap();
+    assert_keeps_backup(&site, &quorlock("export backup"), 69);
+    site.run(&import, 69);
+
+    runtime.block_on(migration.finish()).unwrap();
+    let after = until("an export succeeds", || {
+        let output = site.shell(&quorlock("export -")).output().unwrap();
+        output.status.success().then(|| text(&output))
+    });
+    assert_eq!(contents(&after), contents(&before));
 }
 
 #[test]
