@@ -35,8 +35,13 @@ for place, member in ipairs(members) do
     reply[3] = 'more'
     break
   end
+  local score = redis.call('ZSCORE', KEYS[1], member)
+  -- Redis returns a score as a string, and Dragonfly as a number.
+  if type(score) == 'number' then
+    score = string.format('%.0f', score)
+  end
   reply[#reply + 1] = member
-  reply[#reply + 1] = redis.call('ZSCORE', KEYS[1], member)
+  reply[#reply + 1] = score
   bytes_left = bytes_left - #member
 end
 return reply

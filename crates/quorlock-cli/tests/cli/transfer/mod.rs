@@ -3,5 +3,6 @@
 mod failures;
 mod files;
 mod merging;
+mod other_servers;
 mod restores;
 mod site;

@@ -50,7 +50,7 @@ fn service_runs(urls: &str, prefix: &str, schedule: &str) -> bool {
 }
 
 /// Runs jobs on one node, moves their records to the empty nodes at `urls`, and runs them there.
-fn assert_restores(urls: &str, prefix: &str) {
+pub(super) fn assert_restores(urls: &str, prefix: &str) {
     let old = Site::new(1);
     let schedule = format!("0 {} * * *", (Timestamp::now().as_second() / 3_600 + 12) % 24);
     let jobs = format!(
