@@ -58,6 +58,21 @@ fn a_file_that_is_not_a_usable_export_changes_nothing() {
 }
 
 #[test]
+fn the_first_hint_for_a_backup_of_the_whole_database_restores_the_same_keys() {
+    let mut site = Site::new(1);
+    site.urls = site.nodes.urls();
+    site.import(VERSION_1, 0);
+    site.run("QUORLOCK_PREFIX= quorlock export backup", 0);
+    let before = site.run("quorlock export -", 0);
+    site.nodes.flush();
+
+    let message = site.run("quorlock import backup", 125);
+    let hint = message.split('`').nth(1).unwrap();
+    site.run(&format!("{hint} quorlock import backup"), 0);
+    assert_eq!(contents(&site.run("quorlock export -", 0)), contents(&before));
+}
+
+#[test]
 fn an_import_stops_at_a_line_that_is_damaged_too_large_or_for_another_key() {
     let site = Site::new(1);
     let other = "quorlock:done:lock:b 1";
