@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorlock_testkit::scaled;
 
 use super::listings::{code, listing};
-use super::production::{Client, EarlierRun, MAX_TTL_SECONDS};
+use super::production::{Client, EarlierRun, MAX_TTL_SECONDS, PASSWORD};
 use super::server::{APP_KEYS, Server, quorlock, text, wait_until};
 
 const PAGE: &str = "maintenance.md";
@@ -183,6 +183,24 @@ fn leaving_a_shared_server_keeps_the_records_and_refuses_an_overlooked_client() 
     for (count, kept, added) in scaled(vec![(1, 0, 1)], vec![(1, 0, 1), (3, 1, 0)]) {
         change_nodes(count, kept, added);
     }
+}
+
+#[test]
+fn leaving_a_shared_server_refuses_an_overlooked_client_of_the_default_user() {
+    let Some(mut servers) = Server::several(1) else { return };
+    servers[0].run_line(&format!("ACL SETUSER default on >{PASSWORD}"));
+    servers[0].run_line("CONFIG REWRITE");
+    servers[0].fill(&[]);
+    let old = Client::of(&servers).with("USERNAME", "default");
+    assert!(old.run_job("earlier").is_some());
+
+    let retire = code(PAGE, "Stop all clients", "redis-cli");
+    assert_eq!(text(&servers[0].shell(retire)), "OK\n");
+    old.assert_refused();
+    servers[0].restart();
+    old.assert_refused();
+    old.with("NODES", &format!("{}/3?quarantine=off", servers[0].url())).assert_refused();
+    assert_eq!(servers[0].app_keys(), APP_KEYS);
 }
 
 #[test]

@@ -19,6 +19,13 @@ fn accepted(server: &Server, user: &str) -> [bool; 2] {
     [PASSWORD, NEW_PASSWORD].map(|it| query::<()>(&server.url(), &["AUTH", user, it]).is_ok())
 }
 
+/// Runs a listing of the rotation on a server that cannot rewrite its configuration.
+#[track_caller]
+fn run_without_saving(server: &Server, step: &str) {
+    let step = step.replace(code(PAGE, "Change the password", "'CONFIG"), "");
+    assert_eq!(text(&server.shell(&step)), "OK\n", "{step}");
+}
+
 #[test]
 fn each_step_of_a_change_of_password_survives_a_restart() {
     let Some(mut servers) = Server::several(1) else { return };
@@ -52,6 +59,51 @@ fn the_password_can_be_changed_with_requirepass_and_with_an_acl_file() {
             assert_eq!(accepted(&server, "default"), expected, "{config}");
         }
     }
+}
+
+#[test]
+fn a_password_that_is_an_argument_can_be_changed_with_and_without_a_configuration_file() {
+    for has_file in [false, true] {
+        println!("with a configuration file: {has_file}");
+        let Some(mut server) = Server::start("") else { return };
+        let Some(_) = client_program() else { return };
+        let file = server.config_file();
+        let settings = if has_file { vec![&*file] } else { vec!["--include", &file] };
+        let args = |password| [&settings[..], &["--requirepass", password]].concat();
+        server.restart_with(&args(PASSWORD));
+
+        fs::write(server.path().join("new.password"), NEW_PASSWORD).unwrap();
+        for (step, expected) in rotation().into_iter().zip([[true, true], [false, true]]) {
+            let step = step.replace("quorlock", "default");
+            let step = format!("export REDISCLI_AUTH={PASSWORD}\n{step}");
+            if has_file {
+                server.change_user(&step);
+            } else {
+                run_without_saving(&server, &step);
+            }
+            assert_eq!(accepted(&server, "default"), expected);
+        }
+        server.restart_with(&args(NEW_PASSWORD));
+        assert_eq!(accepted(&server, "default"), [false, true]);
+    }
+}
+
+#[test]
+fn the_password_of_a_user_in_an_included_file_can_be_changed() {
+    let users = tempfile::NamedTempFile::new().unwrap();
+    let declare = |password| fs::write(&users, format!("user quorlock on >{password}\n")).unwrap();
+    declare(PASSWORD);
+    let Some(mut server) = Server::start(&format!("include {:?}", users.path())) else { return };
+    let Some(_) = client_program() else { return };
+
+    fs::write(server.path().join("new.password"), NEW_PASSWORD).unwrap();
+    for (step, expected) in rotation().into_iter().zip([[true, true], [false, true]]) {
+        run_without_saving(&server, step);
+        assert_eq!(accepted(&server, "quorlock"), expected);
+    }
+    declare(NEW_PASSWORD);
+    server.restart();
+    assert_eq!(accepted(&server, "quorlock"), [false, true]);
 }
 
 #[test]

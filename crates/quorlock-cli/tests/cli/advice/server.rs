@@ -88,7 +88,7 @@ impl Server {
             let base = format!("port {port}\nbind 127.0.0.1\ndir {directory}\n");
             let config = config.replace("$PORT", &port.to_string());
             let config = format!("{base}repl-diskless-sync-delay 0\n{config}\n");
-            fs::write(server.path().join("redis.conf"), config).unwrap();
+            fs::write(server.config_file(), config).unwrap();
             if server.launch() {
                 return Some(server);
             }
@@ -104,9 +104,13 @@ impl Server {
 
     /// Starts the process, and returns `true` if it becomes ready to accept connections.
     fn launch(&mut self) -> bool {
+        self.launch_with(&[&self.config_file()])
+    }
+
+    fn launch_with(&mut self, args: &[&str]) -> bool {
         let log = File::create(self.path().join("log")).unwrap();
         let mut command = Command::new(&self.program);
-        command.arg(self.path().join("redis.conf")).stderr(log.try_clone().unwrap()).stdout(log);
+        command.args(args).stderr(log.try_clone().unwrap()).stdout(log);
         command.args(self.is_sentinel.then_some("--sentinel"));
         let mut child = command.spawn().unwrap();
         let message = if self.is_sentinel { "+monitor" } else { "eady to accept connections" };
@@ -124,6 +128,12 @@ impl Server {
     pub(crate) fn restart(&mut self) {
         self.stop();
         self.resume();
+    }
+
+    /// Restarts the server with `args` in place of its configuration file.
+    pub(crate) fn restart_with(&mut self, args: &[&str]) {
+        self.stop();
+        assert!(self.launch_with(args), "{}", self.log());
     }
 
     pub(crate) fn stop(&mut self) {
@@ -149,14 +159,14 @@ impl Server {
 
     /// Appends `lines` to the configuration file.
     pub(crate) fn configure(&self, lines: &str) {
-        let file = self.path().join("redis.conf");
+        let file = self.config_file();
         fs::write(&file, fs::read_to_string(&file).unwrap() + lines + "\n").unwrap();
     }
 
     /// Returns a stopped server that has this one's address and configuration, but no data.
     fn empty_copy(&self) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let config = fs::read_to_string(self.path().join("redis.conf")).unwrap();
+        let config = fs::read_to_string(self.config_file()).unwrap();
         let lines = config.split_inclusive('\n').filter(|line| !line.starts_with("dir "));
         let config = format!("dir {:?}\n{}", directory.path(), String::from_iter(lines));
         fs::write(directory.path().join("redis.conf"), config).unwrap();
@@ -177,6 +187,10 @@ impl Server {
     pub(crate) fn lose_data(&mut self) {
         *self = self.empty_copy();
         self.resume();
+    }
+
+    pub(crate) fn config_file(&self) -> String {
+        self.path().join("redis.conf").display().to_string()
     }
 
     fn log(&self) -> String {
