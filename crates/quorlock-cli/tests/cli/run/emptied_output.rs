@@ -4,7 +4,6 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
-use quorlock_testkit::manual_page;
 use rustix::process::Signal;
 use tempfile::tempdir;
 
@@ -79,10 +78,17 @@ fn the_usual_ways_of_logging_stay_silent() {
 }
 
 #[test]
-fn the_redirection_in_the_manual_keeps_the_file_when_a_start_is_skipped() {
-    let mut snippets = manual_page("cron-jobs.md").split('`');
-    let command = snippets.find(|it| it.starts_with("-- sh -c 'dump ")).unwrap();
-    let command = command.replace("'dump ", "'echo data ");
-    let job = format!("quorlock run --once 1 emptied-manual {command}");
-    assert_eq!(status_and_warnings(&format!("{job} && {job} && test -s dump.sql")), (0, 0));
+fn a_skipped_start_warns_unless_standard_error_is_a_new_file_too() {
+    let job = "quorlock run --once 1 emptied-errors -- echo data";
+    assert_eq!(status_and_warnings(job), (0, 0));
+    for (form, warnings) in [
+        // `cronic` captures the streams in this way, and accepts a script's trace.
+        ("JOB >output 2>file", 0),
+        ("(set -x; JOB) >output 2>file", 0),
+        // Some cron daemons collect their email in a file.
+        ("JOB >output 2>>file", 1),
+        ("JOB >output 2<>file", 1),
+    ] {
+        assert_eq!(status_and_warnings(&form.replace("JOB", job)), (0, warnings), "{form}");
+    }
 }
