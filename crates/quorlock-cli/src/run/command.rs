@@ -211,7 +211,12 @@ pub(crate) fn become_command(mut args: impl Iterator<Item = OsString>) -> Code {
     let _ = supervisor.write(&[0]);
     let is_missing = error.kind() == io::ErrorKind::NotFound;
     let is_command_line = is_missing && program.to_string_lossy().contains([' ', ';', '|', '=']);
-    let hint = if is_command_line { "; to run a command line, use `sh -c 'COMMAND'`" } else { "" };
+    let hint = if is_command_line {
+        "; to run a command line, use `sh -c 'COMMAND'`, or `bash -o pipefail -c 'COMMAND'` if it \
+         contains a pipe"
+    } else {
+        ""
+    };
     say(format_args!("{}: {error}{hint}", program.display()));
     if is_missing { Code::NotFound } else { Code::NotExecutable }
 }

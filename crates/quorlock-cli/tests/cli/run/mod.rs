@@ -5,6 +5,7 @@
 
 mod at_most;
 mod cron;
+mod crontab_lines;
 mod due;
 mod emptied_output;
 mod exit_codes;
