@@ -90,13 +90,8 @@ pub(crate) struct WaitArgs {
     pub(crate) no_wait: bool,
     /// Wait up to DURATION for the lock
     ///
-    /// By default, quorlock waits indefinitely while another client holds the lock, but gives up
-    /// after 10 seconds if too few nodes are available. DURATION replaces both limits, and the
-    /// longer wait of `quorlock run` for a restarted server (see its --wait-for-nodes). With --once
-    /// or --schedule, only --wait-for-nodes limits the wait for unavailable nodes.
-    ///
-    /// If the lock is still held after DURATION, quorlock exits with status 75. `quorlock run`
-    /// prints no message under cron in that case, because cron would email it.
+    /// By default, quorlock waits indefinitely while another client holds the lock. With this
+    /// option, it exits with status 75 if the lock is still held after DURATION.
     #[arg(short, long, value_name = "DURATION", value_parser = duration)]
     wait: Option<Duration>,
 }
