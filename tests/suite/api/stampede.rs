@@ -1,10 +1,14 @@
 //! Runs the library guide's listing against cache stampedes alongside a hand-written lock.
 
 use std::future::pending;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use quorlock::Redlock;
+use futures::future::join_all;
+use quorlock::{Error, Redlock};
+use quorlock_testkit::command_proxy::{Action, intercept};
+use quorlock_testkit::embedded::PipeNet;
 use quorlock_testkit::{manual_page, scaled};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncTypedCommands, SetExpiry, SetOptions};
@@ -21,29 +25,34 @@ const REFILL: Duration = Duration::from_millis(300);
 const WAIT: Duration = Duration::from_secs(5);
 
 async fn cached_page(
-    redlock: &Redlock,
+    cache_locks: &Redlock,
     cache: &mut impl AsyncTypedCommands,
     deadline: Instant,
     render: impl Future<Output = Result<String, BoxError>>,
 ) -> Result<String, BoxError> {
+    let mut last_error = None;
     loop {
         if let Some(page) = cache.get("page").await? {
             return Ok(page);
         }
         if Instant::now() >= deadline {
-            return Err("timed out waiting for the refill".into());
+            return Err(last_error.unwrap_or_else(|| "timed out waiting for the refill".into()));
         }
         // The lock's name must differ from the entry's key.
-        let lock = redlock.try_lock("refill:page").max_hold(Duration::from_secs(30));
-        if let Some(_guard) = lock.await? {
-            // Another request may have just refilled the entry.
-            if let Some(page) = cache.get("page").await? {
+        match cache_locks.try_lock("refill:page").max_hold(Duration::from_secs(30)).await {
+            Ok(Some(_guard)) => {
+                // Another request may have just refilled the entry.
+                if let Some(page) = cache.get("page").await? {
+                    return Ok(page);
+                }
+                let page = render.await?;
+                let expiry = SetOptions::default().with_expiration(SetExpiry::EX(60));
+                cache.set_options("page", &page, expiry).await?;
                 return Ok(page);
             }
-            let page = render.await?;
-            let expiry = SetOptions::default().with_expiration(SetExpiry::EX(60));
-            cache.set_options("page", &page, expiry).await?;
-            return Ok(page);
+            Ok(None) => {}
+            // Keep polling, because the entry may still appear before the deadline.
+            Err(error) => last_error = Some(error.into()),
         }
         sleep(Duration::from_millis(100)).await;
     }
@@ -74,6 +83,16 @@ struct Instance {
 }
 
 impl Instance {
+    async fn new(redlock: Redlock, net: &PipeNet) -> Self {
+        let pipe = net.connect("node-0").expect("the node is up");
+        let connected =
+            MultiplexedConnection::new_with_config(&Default::default(), pipe, Default::default())
+                .await;
+        let (cache, driver) = connected.expect("the node is up");
+        tokio::spawn(driver);
+        Self { redlock, cache }
+    }
+
     async fn request(
         mut self,
         recipe: Recipe,
@@ -125,13 +144,7 @@ async fn instances() -> Vec<Instance> {
     let mut instances = Vec::new();
     for _ in 0..4 {
         let (redlock, net) = client(&nodes, ROUND_TRIP).await;
-        let pipe = net.connect(&nodes[0].name()).expect("the node is up");
-        let connected =
-            MultiplexedConnection::new_with_config(&Default::default(), pipe, Default::default())
-                .await;
-        let (cache, driver) = connected.expect("the node is up");
-        tokio::spawn(driver);
-        instances.push(Instance { redlock, cache });
+        instances.push(Instance::new(redlock, &net).await);
     }
     instances
 }
@@ -209,4 +222,51 @@ async fn requests_meet_their_deadline_while_a_refill_hangs_and_later_replace_it(
     assert!(timeout(WAIT + 200 * MS, request()).await.unwrap().is_err());
     sleep(MINUTE).await;
     request().await.unwrap();
+}
+
+/// Returns an instance whose server holds back the lock's writes during `pause`, as `CLIENT PAUSE`
+/// does in a planned failover.
+async fn instance_with_paused_writes(pause: Range<Instant>) -> Instance {
+    let (_nodes, net, builder) = pipes(1);
+    let rule = move |words: &[String]| {
+        let is_write = matches!(words[0].as_str(), "SET" | "EVAL" | "EVALSHA");
+        if is_write && pause.contains(&Instant::now()) {
+            Action::Delay(pause.end - Instant::now())
+        } else {
+            Action::Forward
+        }
+    };
+    let redlock = builder.connector(intercept(&net, rule)).build().expect("the settings are valid");
+    Instance::new(redlock, &net).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_keep_polling_while_writes_are_paused() {
+    // Writes pause either before any request has the lock, or during the refill.
+    for delay in [Duration::ZERO, 500 * MS] {
+        let start = Instant::now() + delay;
+        let instance = instance_with_paused_writes(start..start + 800 * MS).await;
+        let refills = AtomicU32::new(0);
+        let render = async || {
+            refills.fetch_add(1, Ordering::Relaxed);
+            sleep(5 * REFILL).await;
+            Ok("content".to_owned())
+        };
+        let requests = (0..20).map(|_| instance.clone().request(Recipe::Guide, render()));
+        for page in join_all(requests).await {
+            assert!(page.is_ok(), "{delay:?}: {page:?}");
+        }
+        assert_eq!(refills.load(Ordering::Relaxed), 1, "{delay:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_reports_the_last_error_at_its_deadline() {
+    let start = Instant::now();
+    let instance = instance_with_paused_writes(start + REFILL..start + MINUTE).await;
+    instance.redlock.connect().await.unwrap();
+    sleep(REFILL).await;
+    let error = instance.request(Recipe::Guide, pending()).await.unwrap_err();
+    assert!(matches!(error.downcast_ref(), Some(Error::NoQuorum { .. })), "{error}");
+    assert!((WAIT..2 * WAIT).contains(&start.elapsed()), "{:?}", start.elapsed());
 }
