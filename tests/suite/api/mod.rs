@@ -21,5 +21,6 @@ mod scheduled_jobs;
 mod secrets;
 mod several_runtimes;
 mod stampede;
+mod validity;
 mod waiting_advice;
 mod work_methods;

@@ -262,6 +262,29 @@ async fn g9_the_records_of_a_yearly_job_outlast_its_next_run() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_lifetime_of_a_completion_record_depends_on_the_schedule() {
+    for (schedule, run_id, expected_days) in [
+        (None, "1", 35),
+        (Some("0 22 * * *"), "2023-11-14", 35),
+        (Some("0 10,22 * * *"), "2023-11-14T22:00:00Z", 2),
+        (Some("0 22 14 11 *"), "2023-11-14", 367),
+    ] {
+        let (node, redlock) = paused_node(Events::default()).await;
+        let work = async { Ok::<_, ()>(()) };
+        let outcome = if let Some(schedule) = schedule {
+            let mut job = redlock.lock("a").schedule(schedule).unwrap();
+            job.next().await.unwrap().run(work).await
+        } else {
+            redlock.lock("a").run_job(run_id, work).await
+        };
+        assert_eq!(outcome.unwrap().into_result(), Ok(Some(())), "{schedule:?}");
+        let left = node.run(&["PTTL", &format!("quorlock:done:a {run_id}")]).int().unwrap();
+        let days = u64::try_from(left).unwrap().div_ceil(86_400_000);
+        assert_eq!(days, expected_days, "{schedule:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_completed_run_is_reported_as_skipped_only_by_the_other_instances() {
     let events = Events::default();
     let (_node, redlock) = paused_node(events.clone()).await;

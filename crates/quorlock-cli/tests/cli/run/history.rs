@@ -163,6 +163,35 @@ fn a_retired_job_is_overdue_until_it_is_forgotten() {
 }
 
 #[test]
+fn history_lists_a_run_as_missed_only_after_its_grace_period() {
+    let nodes = Nodes::shared();
+    nodes.add_history("graced", &[hourly_entry(4)]);
+    assert!(outcomes(nodes, "--grace 1h graced").iter().any(|outcome| outcome == "missed"));
+    assert_eq!(outcomes(nodes, "--grace 6h graced"), ["succeeded"]);
+}
+
+#[test]
+fn the_lifetime_of_a_completion_record_depends_on_the_schedule() {
+    let nodes = &Nodes::with(1, "");
+    let zone = zone_with(7, Timestamp::now());
+    let recently = Timestamp::now() - SignedDuration::from_hours(24);
+    let yearly = recently.strftime("CRON_TZ=UTC 0 0 1 %m *").to_string();
+    for (name, option, value, expected_days) in [
+        ("unscheduled", "--once", "1", 35..=35),
+        ("daily", "--schedule", "0 2 * * *", 35..=35),
+        ("frequent", "--schedule", "0 2,14 * * *", 2..=2),
+        ("yearly", "--schedule", &yearly, 334..=367),
+    ] {
+        let mut run = nodes.run([option, value, name, "--", "sh", "-c", "echo $QUORLOCK_ONCE"]);
+        let run_id = String::from_utf8(run.env("TZ", &zone).output().unwrap().stdout).unwrap();
+        let key = format!("quorlock:done:{name} {}", run_id.trim());
+        let left: u64 = redis::from_redis_value(nodes.query(&["PTTL", &key]).remove(0)).unwrap();
+        let days = left.div_ceil(86_400_000);
+        assert!(expected_days.contains(&days), "{key} lasts for {days} days");
+    }
+}
+
+#[test]
 fn the_history_of_a_yearly_job_outlives_its_next_run() {
     let nodes = &Nodes::with(1, "");
     let yesterday = Timestamp::now() - SignedDuration::from_hours(24);
