@@ -70,6 +70,24 @@ fn the_manifest_gives_each_server_a_volume_and_the_documented_name() {
 }
 
 #[test]
+fn the_manifest_makes_its_volumes_writable_and_meets_the_restricted_standard() {
+    let servers = object("StatefulSet");
+    let pod = &servers["spec"]["template"]["spec"]["securityContext"];
+    // The image's user has these IDs, and owns the files on existing volumes.
+    for field in ["runAsUser", "runAsGroup", "fsGroup"] {
+        assert_eq!(pod[field].as_i64(), Some(999), "{field}");
+    }
+    assert_eq!(pod["runAsNonRoot"].as_bool(), Some(true));
+    assert_eq!(pod["seccompProfile"]["type"].as_str(), Some("RuntimeDefault"));
+
+    let container = container();
+    let context = &container["securityContext"];
+    assert_eq!(context["allowPrivilegeEscalation"].as_bool(), Some(false));
+    assert_eq!(context["capabilities"]["drop"][0].as_str(), Some("ALL"));
+    assert!(container["volumeMounts"][0]["subPath"].is_badvalue(), "it would hide existing data");
+}
+
+#[test]
 fn a_server_with_the_manifests_arguments_satisfies_doctor_and_keeps_its_records() {
     let reference = format!("$({})", container()["env"][0]["name"].as_str().unwrap());
     let mut config = String::new();
