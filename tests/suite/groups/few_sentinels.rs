@@ -38,6 +38,43 @@ async fn calls_wait_for_sentinels_that_start_one_at_a_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn calls_wait_for_a_sentinel_that_monitors_a_placeholder() {
+    for placeholder in ["0.0.0.0", "::", "127.0.0.1"] {
+        let world = World::new(3);
+        world.change(0..1, |it| {
+            it.knows = 0..1;
+            it.host = placeholder.to_owned();
+            it.run_id.clear();
+        });
+        let redlock = world.builder().build().unwrap();
+        let configure = async {
+            // This is longer than a configured group may have too few sentinels.
+            sleep(6 * MINUTE).await;
+            world.put("w0", 0, 0..3);
+        };
+        let (results, ()) = tokio::join!(join_all(patient_calls(&redlock)), configure);
+        assert!(results.iter().all(Result::is_ok), "{placeholder}: {results:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_call_waits_for_a_wrong_group_password_or_kind_of_server() {
+    for reply in [
+        "-ERR No such master with that name\r\n",
+        "-WRONGPASS invalid password\r\n",
+        "-ERR unknown command 'SENTINEL'\r\n",
+    ] {
+        let world = World::new(1);
+        world.change(0..1, |it| it.sends = Some(reply.into()));
+        let redlock = world.builder().build().unwrap();
+        for result in timeout(5_000 * MS, join_all(patient_calls(&redlock))).await.expect(reply) {
+            let error = result.unwrap_err();
+            assert!(!error.is_worth_retrying(), "{error}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_kind_of_call_reports_too_few_sentinels() {
     for count in [1, 2] {
         let redlock = World::new(count).builder().build().unwrap();
