@@ -29,7 +29,9 @@ impl ExpectedRecord {
         let recorded = join_all(reads).await.into_iter().flatten();
         let recorded = recorded.filter(|it| it.as_millis() != own.as_millis()).max()?;
         let advice = if recorded > own {
-            "If it was raised by accident, follow \"Undo an accidental change\" in docs/maintenance.md"
+            "If it was raised by accident, follow \"Undo an accidental change\" in \
+             docs/maintenance.md. Otherwise, use the recorded value, or follow \
+             \"Change only `max_ttl`\" there"
         } else {
             "Use the recorded value, or follow \"Change only `max_ttl`\" in docs/maintenance.md"
         };

@@ -20,7 +20,9 @@ impl OtherClients {
     pub(crate) fn remedy(self) -> Option<&'static str> {
         match self {
             Self::None => None,
-            Self::Connected => Some("stop the other clients and wait for their locks to expire"),
+            Self::Connected => Some(
+                "stop the other clients and wait for their locks to expire (\"Change only `max_ttl`\" in docs/maintenance.md)",
+            ),
             Self::Unknown => Some(
                 "follow \"Stop all clients\" in docs/maintenance.md, because this client cannot see the others with `CLIENT LIST`",
             ),
