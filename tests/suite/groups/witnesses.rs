@@ -41,7 +41,7 @@ async fn a_witness_that_is_reached_at_two_addresses_counts_once() {
     assert_eq!(kind, NodeErrorKind::Unconfirmed);
     assert!(message.contains("2 of its 3 sentinels must name the same primary"), "{message}");
     assert!(message.contains("w1:26379, w2:26379: connection refused"), "{message}");
-    assert!(message.contains("until `SENTINEL RESET` removes them"), "{message}");
+    assert!(message.contains("stopped for good, remove them with `SENTINEL RESET`"), "{message}");
     assert_eq!(world.servers[0].accepted(), 0);
 }
 

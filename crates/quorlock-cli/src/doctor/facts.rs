@@ -42,6 +42,10 @@ impl Facts {
         self.nodes.len() / 2 + 1
     }
 
+    pub(crate) fn needs_every_node(&self) -> bool {
+        self.quorum() == self.nodes.len()
+    }
+
     pub(crate) fn has_quorum(&self) -> bool {
         self.granting() >= self.quorum()
     }
@@ -176,6 +180,8 @@ pub(crate) struct Server {
     pub(crate) lacks_config: bool,
     /// Whether there is no prefix, and the user's ACL covers only some lock names.
     pub(crate) denies_test_key: bool,
+    /// Whether the client's settings rule out the test locks.
+    pub(crate) skipped_test_locks: bool,
     /// Whether quorlock's keys are in several slots, which one request cannot combine.
     pub(crate) rejects_several_slots: bool,
     /// Whether the server is in a cluster for which a `redis+cluster://` URL would work.
@@ -423,11 +429,11 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
     Ok(server)
 }
 
-/// Returns whether the server has a completion record. If it has too many keys to search, a list of
+/// Returns whether the server has a completion record. If its keys cannot all be searched, a list of
 /// jobs counts as evidence instead.
 async fn has_completion_records(probe: Probe<'_>, prefix: &str) -> bool {
     let found = probe.script(include_str!("find_records.lua")).await.unwrap_or_default();
-    if found == ["unknown"] {
+    if found.is_empty() || found == ["unknown"] {
         let index = format!("{JOB_INDEX_PREFIX}{prefix}");
         let exists = probe.redlock.raw_command(probe.node, &["EXISTS", &index]).await;
         return exists.is_ok_and(|reply| reply == ["1"]);

@@ -12,12 +12,7 @@ const FAILOVER_TIME: Duration = Duration::from_secs(5);
 
 /// Reports a TTL that a failover outlasts, unless the other nodes can renew the lock meanwhile.
 pub(crate) fn short_ttl(node: &Node, facts: &Facts) -> Option<Problem> {
-    let survey = node.survey.as_ref().filter(|_| facts.quorum() == facts.nodes.len())?;
-    let node_timeout = || {
-        let server = node.server.as_ref().filter(|server| server.is_cluster_member())?;
-        server.setting("cluster-node-timeout")?.parse().ok().map(Duration::from_millis)
-    };
-    let detection = views(survey).filter_map(|(_, it)| it.detection).max().or_else(node_timeout)?;
+    let detection = detection_time(node).filter(|_| facts.needs_every_node())?;
     let needed = detection.saturating_add(FAILOVER_TIME).saturating_mul(3);
     (facts.ttl < needed).then(|| {
         let what = "takes too long to fail over for held locks to survive";
@@ -35,14 +30,22 @@ pub(crate) fn short_ttl(node: &Node, facts: &Facts) -> Option<Problem> {
     })
 }
 
+/// Returns how long a group takes to detect a crash of its primary, if that is known.
+pub(crate) fn detection_time(node: &Node) -> Option<Duration> {
+    let node_timeout = || {
+        let server = node.server.as_ref().filter(|server| server.is_cluster_member())?;
+        server.setting("cluster-node-timeout")?.parse().ok().map(Duration::from_millis)
+    };
+    views(node.survey.as_ref()?).filter_map(|(_, it)| it.detection).max().or_else(node_timeout)
+}
+
 /// Reports `min-replicas-to-write`, unless the TTL is long enough or the other nodes can renew the
 /// lock meanwhile.
 pub(crate) fn waits_for_replicas(node: &Node, facts: &Facts) -> Option<Problem> {
     let server = node.server.as_ref().filter(|_| node.access.address.is_group())?;
     // `INFO` has this field only if the setting is in effect, and needs no permission for `CONFIG`.
     let is_set = server.info.contains_key("min_slaves_good_slaves");
-    let is_needed = facts.quorum() == facts.nodes.len();
-    (is_set && is_needed && facts.ttl < MAINTENANCE_TTL).then(|| {
+    (is_set && facts.needs_every_node() && facts.ttl < MAINTENANCE_TTL).then(|| {
         let what = "has `min-replicas-to-write` set";
         let why = "A new primary rejects renewals until enough replicas have synchronized with it, \
                    so even a planned failover can terminate commands that hold a lock.";
@@ -134,7 +137,10 @@ pub(crate) fn depends_on_other_shards(node: &Node, _: &Facts) -> Option<Problem>
     if shards == 0 {
         return Some(Problem::new("full-coverage", Severity::Note, what, why, fix));
     }
-    let fix = format!("give every shard a working replica, or,\n{fix}");
+    let fix = format!(
+        "once every member is reachable or has stopped for good,\n\
+         give every shard a working replica, or,\n{fix}"
+    );
     let problem = if setting.is_some() {
         Problem::new("full-coverage", Severity::Warning, what, why, fix)
     } else {

@@ -1,5 +1,9 @@
 //! Defines the rules about a Sentinel group or a cluster, which compare the answers of its
 //! witnesses: the sentinels or the cluster members.
+//!
+//! A witness that does not answer, or that the others have forgotten, may be running on the other
+//! side of a partition. A fix that changes who forms a majority must therefore first require that
+//! such witnesses have stopped for good.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,6 +34,14 @@ fn running(survey: &GroupSurvey) -> usize {
     views(survey).map(|(_, view)| &view.id).collect::<BTreeSet<_>>().len()
 }
 
+/// Returns the node's survey, unless the node's own error already explains why it found no primary.
+///
+/// The survey has its own connections, which a load balancer can send to other witnesses. It can
+/// therefore fail although the node works.
+fn unreported_survey(node: &Node) -> Option<&GroupSurvey> {
+    node.survey.as_ref().filter(|survey| survey.primary.is_some() || !node.is_unusable())
+}
+
 fn is_misconfigured(witness: &WitnessSurvey) -> bool {
     witness.answer.as_ref().is_err_and(|failure| failure.kind() == NodeErrorKind::Misconfigured)
 }
@@ -52,10 +64,24 @@ fn listing<'a>(
 pub(crate) fn unconfirmed(message: &str) -> Problem {
     let why = "A primary is used only while a majority of the sentinels or cluster members names \
                it. A short gap is normal during a failover.";
-    let fix = "run `quorlock doctor` again, then check these servers and the URL\n\
-               (docs/sentinel-and-cluster.md)";
+    let fix = "run `quorlock doctor` again, then check the network, DNS, these servers\n\
+               and the URL (docs/sentinel-and-cluster.md)";
     Problem::new("unconfirmed", Severity::Error, "has no confirmed primary", why, fix)
         .with_detail(message.to_owned())
+}
+
+/// Reports a working node whose witnesses have all answered the survey, but confirmed no primary.
+/// Other rules report the witnesses that have not answered.
+pub(crate) fn inconclusive_survey(node: &Node, _: &Facts) -> Option<Problem> {
+    let survey = unreported_survey(node).filter(|survey| survey.primary.is_none())?;
+    let have_all_answered = survey.witnesses.iter().all(|witness| witness.answer.is_ok());
+    have_all_answered.then(|| {
+        let detail = format!(
+            "on a second connection, which found {} of its sentinels or members",
+            survey.count
+        );
+        Problem { severity: Severity::Warning, ..unconfirmed(&detail) }
+    })
 }
 
 pub(crate) fn mixed_seeds(node: &Node, _: &Facts) -> Option<Problem> {
@@ -71,14 +97,14 @@ pub(crate) fn mixed_seeds(node: &Node, _: &Facts) -> Option<Problem> {
     })?;
     let what = "has hosts of different groups in its URL";
     let why = "A client may use either group, so two clients could hold the same lock.";
-    let fix = "in the `nodes` setting, list only the hosts of one group";
+    let fix = "if they should be one group, check the network between them\n\
+               otherwise, list only the hosts of one group, the same in every client";
     let problem = Problem::new("seeds", Severity::Error, what, why, fix);
     Some(problem.with_detail(format!("{one} and {other}")))
 }
 
 pub(crate) fn misconfigured_witnesses(node: &Node, _: &Facts) -> Option<Problem> {
-    // If there is no primary, the node's own error already lists them.
-    let survey = node.survey.as_ref().filter(|survey| survey.primary.is_some())?;
+    let survey = unreported_survey(node)?;
     let what = "has sentinels or members that reject the client";
     let why = "They cannot confirm the primary, so the group tolerates fewer failures.";
     let fix = "give the user the same password and permissions on each of them\n\
@@ -106,8 +132,9 @@ pub(crate) fn wrong_announcements(node: &Node, _: &Facts) -> Option<Problem> {
 }
 
 pub(crate) fn dead_witnesses(node: &Node, _: &Facts) -> Option<Problem> {
-    // If no witness answers, the node's own error already says so.
-    let survey = node.survey.as_ref().filter(|survey| running(survey) > 0)?;
+    let has_primary = unreported_survey(node).is_some();
+    // If no witness answers on any connection, the node's own error already says so.
+    let survey = node.survey.as_ref().filter(|survey| has_primary || running(survey) > 0)?;
     let is_dead = |it: &&WitnessSurvey| {
         let is_expected = it.answer.is_err() || it.listed_as.is_some();
         is_expected && !has_answered(survey, it) && !is_misconfigured(it)
@@ -115,13 +142,15 @@ pub(crate) fn dead_witnesses(node: &Node, _: &Facts) -> Option<Problem> {
     let dead: Vec<_> = survey.witnesses.iter().filter(is_dead).collect();
     let what = "has sentinels or members that do not answer";
     let mut why =
-        "They still count toward the total, so the group tolerates fewer failures.".to_owned();
+        "They still count toward the total, so the group tolerates fewer failures. If they are \
+         only cut off, replacing or removing them can give a lock to two clients."
+            .to_owned();
     let group = node.access.address.sentinel_group();
     if group.is_some() {
         why += &format!(" A reset can end held locks whose TTL is below {MAINTENANCE_TTL:?}.");
     }
     let fix = removal_advice(group, running(survey), &dead);
-    let severity = if survey.primary.is_some() { Severity::Warning } else { Severity::Error };
+    let severity = if has_primary { Severity::Warning } else { Severity::Error };
     let problem = Problem::new("witness-down", severity, what, why, fix);
     let with_address: BTreeSet<_> = survey.witnesses.iter().flat_map(|it| &it.listed_as).collect();
     let without_address = survey.count.saturating_sub(with_address.len());
@@ -135,14 +164,20 @@ pub(crate) fn dead_witnesses(node: &Node, _: &Facts) -> Option<Problem> {
 /// for a cluster.
 fn removal_advice(group: Option<&str>, running: usize, dead: &[&WitnessSurvey]) -> String {
     let command = if group.is_some() { "SENTINEL RESET" } else { "CLUSTER FORGET" };
+    if running == 0 {
+        return "check the network, and every sentinel or member behind this address\n\
+                then run `quorlock doctor` again, because none of them was checked"
+            .to_owned();
+    }
+    let condition = "check the network and DNS, and start any that have stopped;\n\
+                     only if all of them have stopped for good, and the others can all\n\
+                     reach each other,";
     if running < MIN_WITNESSES {
         return format!(
-            "start them again, or add new ones until {MIN_WITNESSES} are running\n\
+            "{condition} add new ones until {MIN_WITNESSES} are running\n\
              do not use `{command}` before then, because too few would remain"
         );
     }
-    let condition = "start them again, or, only if they are stopped for good and the others\n\
-                     can all reach each other,";
     if let Some(group) = group {
         return format!("{condition} run this on each of those, 30s apart:\n{command} {group}");
     }
@@ -168,7 +203,7 @@ pub(crate) fn old_members(node: &Node, _: &Facts) -> Option<Problem> {
 }
 
 pub(crate) fn disagreement(node: &Node, _: &Facts) -> Option<Problem> {
-    let survey = node.survey.as_ref().filter(|survey| survey.primary.is_some())?;
+    let survey = unreported_survey(node)?;
     let (first, expected) = views(survey).next()?;
     let (second, view) = views(survey).find(|(_, view)| view.tenure != expected.tenure)?;
     let names = |view: &WitnessView| match (&view.primary, &view.tenure) {
@@ -213,9 +248,13 @@ pub(crate) fn high_quorum(node: &Node, _: &Facts) -> Option<Problem> {
     let why = "No primary can be confirmed, and Sentinel cannot fail over for any application.";
     let majority = survey.count / 2 + 1;
     let fix = if majority <= running(survey) {
-        format!("set the `quorum` of the group to {majority} on every sentinel")
+        format!(
+            "check the network, and start any sentinels that are missing;\n\
+             only if all of those have stopped for good,\n\
+             set the `quorum` of the group to {majority} on every sentinel"
+        )
     } else {
-        "first start or remove the sentinels that do not answer".to_owned()
+        "first follow the fix for the sentinels that do not answer".to_owned()
     };
     let problem = Problem::new("sentinel-quorum", Severity::Error, what, why, fix);
     Some(problem.with_detail(format!("{quorum} of {}", survey.count)))

@@ -6,6 +6,7 @@ mod findings;
 mod groups;
 mod refusals;
 mod rules;
+mod skipped;
 mod test_locks;
 mod usage;
 

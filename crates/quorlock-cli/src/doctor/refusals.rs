@@ -39,11 +39,14 @@ fn unusable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
         let mut problem = unconfirmed(&fault.message);
         if fault.cause == Some(Cause::TooFewWitnesses) {
             let fix = if node.access.address.is_cluster() {
-                "add members, or use a plain `redis://` or `rediss://` URL\n\
+                "check the network, and wait for members that are still starting;\n\
+                 only if any former members have stopped for good,\n\
+                 add members, or use a plain `redis://` or `rediss://` URL\n\
                  (\"One managed Redis\" in docs/deployment.md)"
             } else {
-                "add sentinels, or wait for them if they are still starting\n\
-                 (docs/sentinel-and-cluster.md)"
+                "check the network, and wait for sentinels that are still starting;\n\
+                 only if any former ones have stopped for good, add sentinels\n\
+                 (\"Rules for operators\" in docs/sentinel-and-cluster.md)"
             };
             problem.fix = fix.into();
         }
@@ -105,12 +108,14 @@ fn replica(node: &Node) -> Problem {
         _ => String::new(),
     };
     let why = "A replica can lose locks when it synchronizes with its primary. Do not promote it, \
-               because a Sentinel group or a managed service may need it for failover.";
+               because its primary may still grant locks, or may need it for failover.";
     problem("replica", "is a replica", why, REPLACE_NODE).with_detail(detail)
 }
 
-const REPLACE_NODE: &str = "use the primary endpoint, an independent server, or a Sentinel URL\n\
-                            (\"Replicas and failover\" in docs/deployment.md)";
+const REPLACE_NODE: &str = "use the primary endpoint or a Sentinel URL\n\
+                            (\"Replicas and failover\" in docs/deployment.md)\n\
+                            or move all clients to an independent server\n\
+                            (\"Stop all clients\" in docs/maintenance.md)";
 
 fn cluster(node: &Node) -> Problem {
     let why = "Only the cluster's URL keeps locks exclusive during a network partition. Do not \
@@ -163,7 +168,9 @@ fn lists_other_nodes(fault: &Fault) -> bool {
 
 fn mismatch(advice: &str, fault: &Fault, facts: &Facts) -> Problem {
     let agreeing = facts.nodes.iter().filter(|node| !node.is_unusable()).count();
-    let fix = if agreeing >= facts.quorum() {
+    // A record that is retired, or is from another kind of client, is not a mistake to be deleted.
+    let is_other_kind = fault.details.starts_with("its membership record");
+    let fix = if agreeing >= facts.quorum() && !is_other_kind {
         "most nodes agree with this client, so on the other nodes only, follow\n\
          \"Correct a wrong membership record\" in docs/maintenance.md"
             .to_owned()
@@ -218,8 +225,10 @@ fn from_cause(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
             "needs-replicas",
             "rejects writes because it has too few replicas",
             "The node cannot grant or release locks. `min-replicas-to-write` limits how much data a \
-             failover can lose, so set it to 0 only on a dedicated lock server without failover.",
-            "reconnect the server's replicas",
+             failover can lose, so set it to 0 only on a dedicated lock server without failover. A \
+             replica that is cut off may have become the primary.",
+            "check the network to the replicas, and start any that have stopped;\n\
+             only if they have stopped for good, add new ones",
         ),
         Some(Cause::Loading) => problem(
             "loading",
@@ -319,14 +328,21 @@ fn unreachable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
         }
         Some(Cause::NoTrustedRoots) => "set `tls_roots`, or install the system's root certificates",
         _ if node.access.address.is_cluster() || fault.details.starts_with("redirected to") => {
-            "start the primary, or make it announce an address that clients can reach\n\
+            "check the network, and start the primary if it has stopped\n\
+             otherwise, make it announce an address that clients can reach\n\
              (`cluster-announce-ip` and `cluster-announce-port`)"
         }
         _ if node.access.address.is_group() => {
-            "start the primary, or let the sentinels use an address that clients can\n\
-             reach (`sentinel monitor` and `replica-announce-ip`)"
+            "check the network, and start the primary if it has stopped\n\
+             if clients can never reach that address, see `replica-announce-ip`,\n\
+             and do not change `sentinel monitor` before you have read\n\
+             \"Rules for operators\" in docs/sentinel-and-cluster.md"
         }
-        _ => "start the server, or correct its URL in the `nodes` setting",
+        _ => {
+            "check the network and the URL, and start the server if it has stopped;\n\
+             only if it has stopped for good, replace it with another\n\
+             (\"Replace a host\" in docs/maintenance.md)"
+        }
     };
     // "Not connected" would add nothing to "is unreachable".
     let detail = if fault.kind == NodeErrorKind::Down { &fault.details } else { &fault.message };

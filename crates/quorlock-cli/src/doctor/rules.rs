@@ -6,13 +6,13 @@ use crate::doctor::facts::{Facts, Node, Server};
 use crate::doctor::findings::{Finding, Problem, Severity, findings};
 use crate::doctor::refusals::{self, with_memory_fix};
 use crate::doctor::usage::{MOVE_LOCKS, Usage, persistent_data};
-use crate::doctor::{failovers, groups, test_locks, usage};
+use crate::doctor::{failovers, groups, skipped, test_locks, usage};
 
 /// Checks one node for one problem. A rule can use the [`Facts`] to compare the node with others.
 type Rule = fn(&Node, &Facts) -> Option<Problem>;
 
 /// All rules. Findings of equal severity are printed in this order.
-const RULES: [Rule; 44] = [
+const RULES: [Rule; 45] = [
     refusals::cannot_grant_locks,
     test_locks::failed,
     refusals::missing_permissions,
@@ -24,6 +24,7 @@ const RULES: [Rule; 44] = [
     groups::old_members,
     groups::migration,
     groups::dead_witnesses,
+    groups::inconclusive_survey,
     groups::disagreement,
     groups::low_quorum,
     groups::high_quorum,
@@ -56,7 +57,7 @@ const RULES: [Rule; 44] = [
     refusals::unencrypted_password,
     refusals::unverified_certificate,
     hides_persistence,
-    hides_commands,
+    skipped::checks,
 ];
 
 /// Applies every rule to every node.
@@ -266,17 +267,6 @@ fn hides_persistence(node: &Node, facts: &Facts) -> Option<Problem> {
     is_hidden.then(|| Problem::new("durability-unknown", Severity::Note, what, why, fix))
 }
 
-fn hides_commands(node: &Node, _: &Facts) -> Option<Problem> {
-    let unavailable = &node.server.as_ref().filter(|_| !node.is_unusable())?.unavailable_commands;
-    let why = "These commands are disabled, or blocked by a proxy or managed service, so the \
-               checks that need them were skipped. Locks work without them.";
-    let fix = "check the server's settings manually against docs/servers.md";
-    (!unavailable.is_empty()).then(|| {
-        Problem::new("hidden", Severity::Note, "could not be fully checked", why, fix)
-            .with_detail(format!("{} unavailable", unavailable.join(", ")))
-    })
-}
-
 fn slow(node: &Node, facts: &Facts) -> Option<Problem> {
     let Server { latency, .. } = node.server.as_ref()?;
     (*latency > facts.request_timeout / 2).then(|| {
@@ -322,7 +312,7 @@ fn clock_offset(node: &Node, facts: &Facts) -> Option<Problem> {
 fn old_version(node: &Node, _: &Facts) -> Option<Problem> {
     let server = node.server.as_ref()?;
     let why = "The server lacks commands of Redis 6.2. Plain locks may work, but `quorlock jobs`, \
-               `quorlock history` and read locks with many readers fail.";
+               `quorlock history`, `quorlock import` and read locks with many readers fail.";
     let fix = "upgrade to Redis 6.2 or later, or Valkey\n\
                (\"Restart a server\" in docs/maintenance.md)";
     let is_recent = server.has_recent_options.or_else(|| Some(server.version()? >= MIN_VERSION))?;

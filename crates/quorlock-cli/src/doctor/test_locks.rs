@@ -27,8 +27,14 @@ pub(crate) async fn acquire(redlock: &Redlock, facts: &mut Facts) {
         return;
     }
     let error = match lock_all(redlock).await {
+        Ok(()) => return,
         // A very long prefix can leave no room for these names.
-        Ok(()) | Err(Error::InvalidInput(_)) => return,
+        Err(Error::InvalidInput(_)) => {
+            for server in facts.nodes.iter_mut().flat_map(|node| &mut node.server) {
+                server.skipped_test_locks = true;
+            }
+            return;
+        }
         Err(error) => error,
     };
     let failures = match &error {

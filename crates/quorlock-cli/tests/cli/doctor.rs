@@ -380,3 +380,15 @@ async fn another_list_of_nodes_is_an_error_even_with_a_quorum() {
         assert_eq!(diagnosis.1["granting"], 2);
     }
 }
+
+#[tokio::test]
+async fn a_retired_node_is_not_sent_to_the_procedure_that_deletes_its_record() {
+    let fixture = Fixture::start(Backend::Embedded).await;
+    // At first, the other nodes still form a quorum.
+    for node in fixture.0.nodes() {
+        node.command(&["SET", "quorlock:marker:", "retired"]).await.unwrap();
+        let diagnosis = fixture.diagnose(&fixture.addresses(), &[]).await;
+        assert_eq!((diagnosis.0, diagnosis.rules()[0]), (2, "mismatch"), "{}", diagnosis.1);
+        assert!(!diagnosis.1.to_string().contains("Correct a wrong"), "{}", diagnosis.1);
+    }
+}

@@ -64,15 +64,16 @@ fn summarize(findings: &[Finding]) -> Vec<(Severity, &str)> {
 }
 
 fn info(fields: &[(&str, &str)]) -> impl FnOnce(&mut Node) {
-    let info = fields.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-    let info = info.collect();
+    let all = [("maxmemory", "0")].iter().chain(fields);
+    let info = all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     move |node| node.server = Some(Server { info, ..Server::default() })
 }
 
 /// Returns a server whose only key is the membership record, with additional `fields` in its
 /// `INFO`.
 fn dedicated(fields: &[(&str, &str)]) -> Server {
-    let all = [("db0", "keys=1,expires=0"), ("connected_slaves", "0")].iter().chain(fields);
+    let usual = [("db0", "keys=1,expires=0"), ("connected_slaves", "0"), ("maxmemory", "0")];
+    let all = usual.iter().chain(fields);
     let info = all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     Server { info, sample: KeySample { own: 1, foreign: 0 }, ..Server::default() }
 }
@@ -502,6 +503,19 @@ fn commands_that_a_proxy_hides_are_a_note() {
     let findings = findings_after(|node| node.server = Some(server));
     assert_eq!(summarize(&findings), [(Note, "hidden")]);
     assert_eq!(findings[0].nodes[0].detail, "INFO, CONFIG unavailable");
+}
+
+#[test]
+fn a_check_that_could_not_be_made_is_a_note() {
+    for server in [
+        dedicated(&[("maxmemory", "9")]),
+        dedicated(&[("maxmemory", ""), ("maxmemory_policy", "allkeys-lru")]),
+        Server { has_completion_records: true, ..dedicated(&[]) },
+        Server { skipped_test_locks: true, ..dedicated(&[]) },
+    ] {
+        let findings = findings_after(|node| node.server = Some(server.clone()));
+        assert_eq!(summarize(&findings), [(Note, "hidden")], "{server:?}");
+    }
 }
 
 #[test]

@@ -1,13 +1,16 @@
 //! Follows the advice of `quorlock doctor` on real groups, and checks that each problem is then gone.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorlock_testkit::group::{Group, GroupBuilder, Member, NAME, PREFIX, Side};
 use serde_json::Value;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use super::server::{finding, quorlock, report, text};
+use super::server::{Server, finding, quorlock, report, text};
 
 async fn start(group: GroupBuilder) -> Option<Group> {
     group.start_or_skip().await.unwrap()
@@ -68,6 +71,60 @@ async fn follow<'a>(fix: &str, members: impl IntoIterator<Item = &'a Member>) {
     }
 }
 
+/// Starts a load balancer, and returns its Sentinel URL. It forwards the connection with the given
+/// `index` to `exception`, and all others to `usual`.
+async fn balancer(usual: SocketAddr, index: usize, exception: SocketAddr) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("redis+sentinel://{}/{NAME}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        let mut accepted = 0;
+        while let Ok((mut client, _)) = listener.accept().await {
+            let target = if accepted == index { exception } else { usual };
+            accepted += 1;
+            tokio::spawn(async move {
+                let mut server = TcpStream::connect(target).await?;
+                copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+    url
+}
+
+#[tokio::test]
+async fn a_job_waits_if_it_first_reaches_a_sentinel_that_monitors_a_placeholder() {
+    let Some(new) = Server::sentinel(&format!("sentinel monitor {NAME} 0.0.0.0 $PORT 2")) else {
+        return;
+    };
+    let Some(group) = start(Group::sentinel()).await else { return };
+    let new_address = SocketAddr::from(([127, 0, 0, 1], new.port));
+    let url = balancer(group.sentinels()[0].addr(), 0, new_address).await;
+    Client::new(url).run_job(&["--once", "1"]).await;
+}
+
+#[tokio::test]
+async fn a_dead_sentinel_behind_a_load_balancer_is_always_reported() {
+    let Some(group) = start(Group::sentinel()).await else { return };
+    let [running, _, dead] = group.sentinels() else { panic!("there are three sentinels") };
+    Client::new(group.url()).run_job(&[]).await;
+    dead.crash().await.unwrap();
+    // `doctor` opens one connection for its locks, and another to compare the sentinels.
+    for index in 0..2 {
+        let client = Client::new(balancer(running.addr(), index, dead.addr()).await);
+        let report = client.doctor().await;
+        let is_reported = finding(&report, "witness-down").is_some();
+        assert!(is_reported || report["granting"] == 0, "connection {index}: {report}");
+    }
+}
+
+#[tokio::test]
+async fn a_replica_that_is_down_is_reported_as_unchecked() {
+    let Some(group) = start(Group::sentinel()).await else { return };
+    let client = Client::new(group.url());
+    client.await_finding("hidden", false).await;
+    group.servers()[1].crash().await.unwrap();
+    client.await_finding("hidden", true).await;
+}
+
 #[tokio::test]
 async fn locks_resume_after_dead_sentinels_and_an_excessive_quorum_are_removed() {
     let Some(group) = start(Group::sentinel().sentinels(6)).await else { return };
@@ -83,7 +140,7 @@ async fn locks_resume_after_dead_sentinels_and_an_excessive_quorum_are_removed()
 
     // The quorum is still a majority of six.
     let fix = client.await_finding("sentinel-quorum", true).await;
-    assert_eq!(fix, "set the `quorum` of the group to 2 on every sentinel");
+    assert!(fix.ends_with("set the `quorum` of the group to 2 on every sentinel"), "{fix}");
     follow(&format!("SENTINEL SET {NAME} quorum 2"), running).await;
     client.await_finding("sentinel-quorum", false).await;
     client.run_job(&[]).await;

@@ -61,12 +61,16 @@ pub(crate) struct Remarks {
     pub(crate) detection: Option<Duration>,
     /// The replicas that a sentinel can reach, and so might promote, with the ID that it lists.
     pub(crate) replicas: Vec<(Endpoint, String)>,
+    /// The replicas that a sentinel lists, but cannot reach.
+    pub(crate) down_replicas: Vec<Endpoint>,
     /// Whether a cluster member is moving the keys of the slot to or from another member.
     pub(crate) is_migrating: bool,
     /// The number of a cluster's other shards that have no working replica.
     pub(crate) unreplicated_shards: usize,
     /// A cluster member's version, if that version can return to an earlier owner of a slot.
     pub(crate) old_version: Option<String>,
+    /// Whether a cluster member has refused to report its version.
+    pub(crate) hides_version: bool,
 }
 
 /// Returns `text` if it is a plausible ID, which is safe to store and to show in messages.

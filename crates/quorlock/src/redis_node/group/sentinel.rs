@@ -125,6 +125,7 @@ fn remarks(group: &Fields, replicas: &[Fields]) -> Remarks {
     Remarks {
         detection: detection.map(Duration::from_millis),
         replicas: replicas.iter().filter(is_up).filter_map(with_id).collect(),
+        down_replicas: replicas.iter().filter(|it| !is_up(it)).filter_map(endpoint).collect(),
         ..Remarks::default()
     }
 }

@@ -30,6 +30,8 @@ pub struct GroupSurvey {
     pub rejecting_replicas: Vec<(String, Failure)>,
     /// The replicas that some sentinel lists with another ID than their current one.
     pub misidentified_replicas: Vec<String>,
+    /// The replicas that no sentinel can reach, or whose ID this client may not read.
+    pub unchecked_replicas: BTreeSet<String>,
 }
 
 /// The result of asking at one address.
@@ -68,6 +70,8 @@ pub struct WitnessView {
     pub unreplicated_shards: usize,
     /// A cluster member's version, if that version can return to an earlier owner of a slot.
     pub old_version: Option<String>,
+    /// Whether a cluster member has refused to report its version.
+    pub hides_version: bool,
     /// The time that an answer takes on an open connection.
     pub latency: Duration,
 }
@@ -93,6 +97,11 @@ pub(crate) async fn survey(group: &Group) -> GroupSurvey {
     let answers = || results.iter().filter_map(|(_, result)| Some(&result.as_ref().ok()?.0));
     let announced: BTreeSet<Endpoint> = answers().flat_map(announced_by).cloned().collect();
     let replicas: Vec<_> = answers().flat_map(|answer| &answer.remarks.replicas).cloned().collect();
+    let unchecked_replicas = answers()
+        .flat_map(|answer| &answer.remarks.down_replicas)
+        .filter(|down| replicas.iter().all(|(up, _)| up != *down))
+        .map(Endpoint::to_string)
+        .collect();
     let mut witnesses = Vec::new();
     for (endpoint, result) in results {
         let listed = roll_call.listed().iter().find(|(_, addresses)| addresses.contains(&endpoint));
@@ -109,6 +118,7 @@ pub(crate) async fn survey(group: &Group) -> GroupSurvey {
         needed: roll_call.needed(),
         primary: roll_call.confirmed().map(|primary| primary.endpoint.to_string()),
         witnesses,
+        unchecked_replicas,
         ..GroupSurvey::default()
     };
     check_replicas(group, &replicas, &mut survey).await;
@@ -132,7 +142,10 @@ async fn check_replicas(group: &Group, listed: &[(Endpoint, String)], survey: &m
             Ok(Some(id)) if has_other_id(&id) => {
                 survey.misidentified_replicas.push(server.to_string())
             }
-            Ok(_) => {}
+            Ok(Some(_)) => {}
+            Ok(None) => {
+                survey.unchecked_replicas.insert(server.to_string());
+            }
             Err(failure) if is_failed_login(&failure) => {
                 survey.rejecting_replicas.push((server.to_string(), failure))
             }
@@ -160,6 +173,7 @@ fn view(answer: Answer, latency: Duration) -> WitnessView {
         is_migrating: answer.remarks.is_migrating,
         unreplicated_shards: answer.remarks.unreplicated_shards,
         old_version: answer.remarks.old_version,
+        hides_version: answer.remarks.hides_version,
         latency,
     }
 }

@@ -85,12 +85,13 @@ fn dead_sentinels_are_removed_only_if_enough_remain_and_never_raise_the_advised_
         survey.primary.take_if(|_| running < quorum.max(count / 2 + 1));
         rules(&facts);
         let findings = evaluate(&facts).into_iter().map(|finding| finding.problem);
-        findings.filter(|it| it.rule != "number").map(|it| it.fix).collect::<String>()
+        let relevant = findings.filter(|it| ["witness-down", "sentinel-quorum"].contains(&it.rule));
+        relevant.map(|it| it.fix).collect::<String>()
     };
     assert!(advice(3, 6, 2).ends_with("\nSENTINEL RESET main"), "{}", advice(3, 6, 2));
     assert!(!advice(3, 6, 2).contains("`quorum`"));
     assert!(advice(2, 3, 2).contains("do not use `SENTINEL RESET`"));
-    assert_eq!(advice(3, 3, 4), "set the `quorum` of the group to 2 on every sentinel");
+    assert!(advice(3, 3, 4).ends_with("set the `quorum` of the group to 2 on every sentinel"));
     assert!(!advice(3, 6, 7).contains("`quorum`"));
 }
 
@@ -121,7 +122,8 @@ fn full_coverage_is_a_warning_if_a_shard_has_no_replica() {
         view(node.survey.as_mut().unwrap(), 0).unreplicated_shards = shards;
         let setting = setting.map(|it| ("cluster-require-full-coverage".to_owned(), it.to_owned()));
         node.server.as_mut().unwrap().config.extend(setting);
-        rules(&facts).pop().map(|(severity, _)| severity)
+        let found = rules(&facts).into_iter().find(|(_, rule)| *rule == "full-coverage");
+        found.map(|(severity, _)| severity)
     };
     assert_eq!([report(Some("yes"), 0), report(Some("yes"), 1)], [Some(Note), Some(Warning)]);
     assert_eq!([report(None, 0), report(None, 1)], [None, Some(Note)]);
@@ -161,4 +163,87 @@ fn a_permission_that_the_witnesses_deny_is_not_fixed_on_the_primary() {
     );
     facts.nodes[0].survey = Some(GroupSurvey::default());
     assert_eq!(rules(&facts), [(Error, "unconfirmed")]);
+}
+
+#[test]
+fn a_failed_survey_is_reported_even_if_the_node_works() {
+    for (answer, expected) in [
+        (Err(Down.into()), (Warning, "witness-down")),
+        (Err(NodeErrorKind::Unconfirmed.into()), (Warning, "witness-down")),
+        (Err(Misconfigured.into()), (Error, "witness-rights")),
+        // This sentinel knows no others.
+        (witness(0).answer, (Warning, "unconfirmed")),
+    ] {
+        let count = usize::from(answer.is_ok());
+        let witnesses = vec![WitnessSurvey { answer, ..witness(0) }];
+        let survey = GroupSurvey { count, witnesses, ..GroupSurvey::default() };
+        assert_eq!(after(|it| *it = survey.clone()), [expected], "{survey:?}");
+    }
+}
+
+/// Asserts that the fix for `rule` states the condition that makes `action` safe in a partition,
+/// before it mentions that action.
+#[track_caller]
+fn assert_conditional(facts: &Facts, rule: &str, action: &str) {
+    rules(facts);
+    let finding = evaluate(facts).into_iter().find(|it| it.problem.rule == rule).expect(rule);
+    let fix = finding.problem.fix.replace('\n', " ");
+    let (before, _) = fix.split_once(action).expect(&fix);
+    assert!(before.contains("stopped for good"), "{fix}");
+}
+
+#[test]
+fn no_fix_changes_a_group_whose_missing_witnesses_may_be_running() {
+    for (url, removal) in
+        [("rediss+sentinel://w0:1/main", "SENTINEL RESET"), ("rediss+cluster://w0:1", "FORGET")]
+    {
+        let side_with = |running: usize, count: usize, quorum: usize| {
+            let mut facts = group();
+            facts.nodes[0].access.address = address(url.to_owned());
+            let witnesses = (0..count).map(witness).collect();
+            let mut survey = GroupSurvey { count, witnesses, ..GroupSurvey::default() };
+            for number in 0..running {
+                view(&mut survey, number).quorum = quorum;
+            }
+            for witness in &mut survey.witnesses[running..] {
+                witness.answer = Err(Down.into());
+            }
+            facts.nodes[0].survey = Some(survey);
+            let cause = (count < 3).then_some(Cause::TooFewWitnesses);
+            let fault = Fault { cause, ..fault(NodeErrorKind::Unconfirmed, "") };
+            facts.nodes[0].status = Status::Unusable(fault);
+            facts
+        };
+        assert_conditional(&side_with(1, 3, 2), "witness-down", "add ");
+        assert_conditional(&side_with(2, 5, 3), "witness-down", "add ");
+        assert_conditional(&side_with(3, 7, 4), "witness-down", removal);
+        // These witnesses have forgotten the ones on the other side.
+        assert_conditional(&side_with(2, 2, 3), "unconfirmed", "add ");
+        assert_conditional(&side_with(3, 3, 4), "sentinel-quorum", "set ");
+    }
+}
+
+#[test]
+fn no_fix_replaces_a_server_that_may_be_running() {
+    let mut facts = cluster(3);
+    unusable(Down, "not connected")(&mut facts.nodes[0]);
+    assert_conditional(&facts, "unreachable", "replace ");
+    unusable(Refused, "refused (NOREPLICAS Not enough good replicas)")(&mut facts.nodes[0]);
+    assert_conditional(&facts, "needs-replicas", "add ");
+
+    let mut facts = group();
+    facts.nodes[0].access.address = address("rediss+cluster://w0:1".to_owned());
+    view(facts.nodes[0].survey.as_mut().unwrap(), 0).unreplicated_shards = 1;
+    assert_conditional(&facts, "full-coverage", "give ");
+}
+
+#[test]
+fn an_unknown_detection_time_or_version_is_a_note() {
+    let hide = |survey: &mut GroupSurvey| {
+        for number in 0..3 {
+            view(survey, number).detection = None;
+        }
+    };
+    assert_eq!(after(hide), [(Note, "hidden")]);
+    assert_eq!(after(|it| view(it, 1).hides_version = true), [(Note, "hidden")]);
 }
