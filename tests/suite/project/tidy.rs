@@ -47,7 +47,7 @@ const NODE_LAYERS: &[&[&str]] = &[
 
 /// The library modules that contain only pure logic. They do not use the runtime, the Redis driver
 /// or logging, and they receive the current time as an argument.
-const PURE: [&str; 10] = [
+const PURE: [&str; 11] = [
     "error/invalid_input",
     "quorum/fencing",
     "quorum/membership",
@@ -57,6 +57,7 @@ const PURE: [&str; 10] = [
     "quorum/verdict",
     "resources",
     "quorum/retry",
+    "lock/wait/outage",
     "lock/wait/timing",
 ];
 

@@ -9,6 +9,7 @@ mod notifications;
 mod order;
 mod popular_names;
 mod progress;
+mod queue_costs;
 mod queue_faults;
 mod queues;
 mod slots;
