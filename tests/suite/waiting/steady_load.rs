@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use quorlock::{Error, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::scaled;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -20,7 +21,6 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(10);
 const WAIT_FOR: Duration = Duration::from_secs(3);
 /// A call that has not returned after this time counts as waiting indefinitely.
 const INDEFINITELY: Duration = Duration::from_secs(30);
-const CALLS_PER_SECOND: u32 = 4;
 /// The number of calls that are waiting when the fault begins.
 const BACKLOG: u32 = 30;
 
@@ -106,8 +106,10 @@ impl Case {
                 Fault::Quarantined => node.bounce().unwrap(),
             }
         }
-        for number in 0..60 * CALLS_PER_SECOND {
-            sleep(SECOND / CALLS_PER_SECOND).await;
+        let seconds = scaled(12, 60);
+        let calls_per_second = scaled(2, 4);
+        for number in 0..seconds * calls_per_second {
+            sleep(SECOND / calls_per_second).await;
             start_call(number);
         }
         calls.join_all().await
