@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::support::command_counts::{DELETES, count, native, runs};
 use crate::support::{
-    BOUND, MINUTE, assert_no_residue, builder, builder_for, cluster, connected, delete, eventually,
+    BOUND, MINUTE, all_vote, assert_no_residue, builder, builder_for, cluster, delete, eventually,
     occupy, owners, patient, pipes, plaintext_cluster, proxied, redlock_as, set_user,
 };
 
@@ -189,31 +189,41 @@ const ROUNDS: usize = 50;
 
 async fn handles(builder: impl Fn() -> Builder) -> [Redlock; 2] {
     let patient = || builder().ttl(MINUTE).time_limit(BOUND);
-    [connected(patient(), 5).await.0, connected(patient().without_quarantine(), 5).await.0]
+    let builders = [patient(), patient().without_quarantine()];
+    let handles = builders.map(|builder| builder.build().expect("the settings are valid"));
+    for redlock in &handles {
+        redlock.connect().await.expect("the handle is open");
+        all_vote(redlock, 5).await;
+        ping_all(redlock).await;
+    }
+    handles
+}
+
+/// Waits until every node has received the handle's commands so far. An idle proxy does not prove
+/// that, because a call returns once a quorum has replied, and the other commands may still be unsent.
+async fn ping_all(redlock: &Redlock) {
+    for (node, _) in redlock.nodes() {
+        redlock.raw_command(&node, &["PING"]).await.expect("the node replies");
+    }
 }
 
 #[tokio::test]
 async fn a_cycle_costs_two_commands_per_node_with_or_without_quarantine() {
     let cluster = proxied(5).await;
     let handles = handles(|| builder_for(cluster.urls())).await;
-    let quiet = || (0..5).all(|index| cluster.proxy(index).unanswered() == 0);
     let sent = || (0..5).map(|index| cluster.proxy(index).requests()).sum::<u64>();
     for redlock in &handles {
-        eventually("no request is in flight", async || quiet()).await;
-        let before = sent();
+        // A handle's first lock can also rename its connections.
+        redlock.lock("first").await.unwrap().release().await.unwrap();
+        ping_all(redlock).await;
         // Retaking one name for several seconds would add checks for waiters.
         for round in 0..ROUNDS {
+            let before = sent();
             redlock.lock(round.to_string()).await.unwrap().release().await.unwrap();
+            ping_all(redlock).await;
+            let pings = 5;
+            assert_eq!(sent() - before - pings, 2 * 5, "round {round}");
         }
-        redlock.lock("b").await.unwrap().release().await.unwrap();
-        eventually("no request is in flight", async || quiet()).await;
-        let (all, cycles) = (sent() - before, 2 * 5 * (ROUNDS as u64 + 1));
-        // The count may include commands for the warm-up lock that were still in flight. One extra
-        // command per cycle would add hundreds.
-        assert!(
-            (cycles..=cycles + 2 * 5).contains(&all),
-            "sent {all} commands, expected about {cycles}"
-        );
     }
 }
 
