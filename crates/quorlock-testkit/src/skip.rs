@@ -30,21 +30,24 @@ const REMEDIES: &[(&str, &str)] = &[
     ("Redis", USE_SERVERS),
 ];
 
-/// Prints that the current test, or a part of it, is skipped. Each reason is printed only once per
-/// test program, unless `QUORLOCK_LIST_SKIPS` is set.
+/// Prints that the current test, or a part of it, is skipped. Each remedy is printed only once per
+/// test program, unless `QUORLOCK_LIST_SKIPS` is set, which lists every test with its reason.
 ///
 /// The test harness has no such outcome, and counts the test as passed. The line therefore bypasses
 /// its output capture, so that users see it and `scripts/no-skips` can reject it.
 #[doc(hidden)]
 pub fn skip(reason: impl Display) {
-    static REPORTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    static REPORTED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
     let reason = reason.to_string();
     let reason = reason.split_whitespace().collect::<Vec<&str>>().join(" ");
+    let remedy = remedy(&reason);
     let line = if std::env::var_os(LIST_VARIABLE).is_some() {
         let thread = std::thread::current();
         format!("SKIPPED {}: {reason}\n", thread.name().unwrap_or("a test"))
-    } else if lock(&REPORTED).insert(reason.clone()) {
-        format!("SKIPPED one or more tests: {reason}. To run them, {}.\n", remedy(&reason))
+    } else if lock(&REPORTED).insert(remedy) {
+        format!(
+            "SKIPPED one or more tests. To run them, {remedy}. To list them, set {LIST_VARIABLE}=1.\n"
+        )
     } else {
         return;
     };
@@ -63,17 +66,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_is_printed_once_unless_every_skip_is_listed() {
+    fn a_remedy_is_printed_once_unless_every_skip_is_listed() {
         const CHILD: &str = "QUORLOCK_SKIPPING_CHILD";
         if std::env::var_os(CHILD).is_some() {
-            return ["no server", "no server", "not containers"].into_iter().for_each(skip);
+            let reasons = ["no server", "no server", "an old Redis", "not containers"];
+            return reasons.into_iter().for_each(skip);
         }
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
         child.arg("skip::tests::").env(CHILD, "1").env_remove(LIST_VARIABLE);
         let brief = String::from_utf8(child.output().unwrap().stderr).unwrap();
         assert_eq!(brief.lines().count(), 2, "{brief}");
         assert!(brief.contains(USE_SERVERS) && brief.contains(USE_CONTAINERS), "{brief}");
+        assert!(brief.lines().all(|line| line.contains(LIST_VARIABLE)), "{brief}");
         let listed = child.env(LIST_VARIABLE, "1").output().unwrap().stderr;
-        assert_eq!(String::from_utf8(listed).unwrap().matches(": no server\n").count(), 2);
+        let listed = String::from_utf8(listed).unwrap();
+        assert_eq!(listed.lines().count(), 4, "{listed}");
+        assert_eq!(listed.matches(": no server\n").count(), 2);
     }
 }
