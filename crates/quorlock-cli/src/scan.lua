@@ -1,6 +1,8 @@
 -- Returns one page of the keys that may be locks. It reads no values.
 --
 -- KEYS[1]  the key of the membership record, which is only there for a proxy to route the script
+-- KEYS[2]  optionally, a key that never exists, so that a cluster rejects the script while it migrates
+--          the slot. The scan would miss the keys that have moved.
 -- ARGV[1]  the cursor
 -- ARGV[2]  the pattern
 -- ARGV[3]  the number of keys to examine

@@ -93,7 +93,7 @@ use self::connect::task::connection_task;
 use self::core::exchange::Submission;
 use self::core::{NodeCore, peers};
 use self::group::Group;
-pub(crate) use self::group::cluster::hash_tag;
+pub use self::group::cluster::hash_tag;
 pub use self::group::roll_call::MIN_WITNESSES;
 use self::group::survey::survey;
 pub use self::group::survey::{GroupSurvey, WitnessSurvey, WitnessView};

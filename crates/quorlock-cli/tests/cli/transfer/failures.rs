@@ -109,7 +109,7 @@ fn a_failover_during_an_export_is_a_failure_of_the_node() {
 }
 
 #[test]
-fn both_commands_fail_until_a_slot_migration_has_finished() {
+fn commands_that_scan_or_import_fail_until_a_slot_migration_has_finished() {
     let runtime = Runtime::new().unwrap();
     let cluster = Group::cluster().replicas(0).least_rights();
     let Some(cluster) = runtime.block_on(cluster.start_or_skip()).unwrap() else { return };
@@ -120,6 +120,7 @@ fn both_commands_fail_until_a_slot_migration_has_finished() {
     let records = ["quorlock:done:lock:a 1", "quorlock:fence:lock:a"].map(|key| string(key, "1"));
     fs::write(site.path("input"), file(&records)).unwrap();
     site.run(&import, 0);
+    site.run(&quorlock("locks"), 0);
     let before = site.run(&quorlock("export -"), 0);
 
     let source = runtime.block_on(cluster.primary()).unwrap();
@@ -128,6 +129,7 @@ fn both_commands_fail_until_a_slot_migration_has_finished() {
     runtime.block_on(migration.move_keys(|key| key.starts_with("quorlock:done:"))).unwrap();
     assert_keeps_backup(&site, &quorlock("export backup"), 69);
     site.run(&import, 69);
+    site.run(&quorlock("locks"), 69);
 
     runtime.block_on(migration.finish()).unwrap();
     let after = until("an export succeeds", || {
