@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::{fmt, io};
 
-use quorlock::seam::cli::{BuilderMethod, Cause, failure_of, suggested_method};
+use quorlock::seam::cli::{BuilderMethod, Cause, failure_of, join_failures, suggested_method};
 use quorlock::{Error, InvalidInput, NodeError, NodeErrorKind, NodeStatus};
 
 use crate::print::say;
@@ -230,6 +230,18 @@ pub(crate) fn cause_of(error: &NodeError) -> Option<Cause> {
 /// Returns whether the user's ACL has denied a command, a key or a channel.
 pub(crate) fn is_denied(error: &NodeError) -> bool {
     cause_of(error).is_some_and(|cause| cause.is_denied_by_acl())
+}
+
+/// Returns an error that consists of `what` and the reason why each node failed.
+pub(crate) fn node_failure(what: &str, failures: &[NodeError]) -> Failure {
+    let list = join_failures(failures);
+    let hint = if failures.iter().any(is_denied) {
+        " `quorlock doctor` lists the missing ACL permissions."
+    } else {
+        ""
+    };
+    let message = format!("{what}.{hint} Failures: {list}");
+    Failure::new(Code::NoQuorum, with_login_advice(message, failures))
 }
 
 /// Appends the names of the login settings to `message` if any of `errors` is a failed login.

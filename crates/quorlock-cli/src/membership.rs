@@ -4,7 +4,7 @@ use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use quorlock::tools::MEMBERSHIP_KEY_PREFIX;
+use quorlock::seam::cli::{MembershipRecord, membership_key};
 use quorlock::{Event, Observer, Redlock};
 use tokio::time::timeout;
 
@@ -18,7 +18,7 @@ pub(crate) struct ExpectedRecord {
 
 impl ExpectedRecord {
     pub(crate) fn new(prefix: &str, max_ttl: Duration) -> Self {
-        Self { key: format!("{MEMBERSHIP_KEY_PREFIX}{prefix}"), max_ttl }
+        Self { key: membership_key(prefix), max_ttl }
     }
 
     /// Returns a message if a connected node has recorded another `max_ttl`.
@@ -45,8 +45,7 @@ impl ExpectedRecord {
         let command = ["GET", &self.key];
         let reply = timeout(redlock.time_limit(), redlock.raw_command(node, &command)).await;
         let record = reply.ok()?.ok()?.concat();
-        let fields: Vec<_> = record.split(' ').collect();
-        let ["1" | "2", _, _, millis, ..] = fields[..] else { return None };
+        let millis = MembershipRecord::parse(&record)?.max_ttl;
         millis.parse().ok().map(Duration::from_millis)
     }
 }

@@ -6,8 +6,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::{join_all, join3, try_join};
 use quorlock::seam::cli::history::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
-use quorlock::seam::cli::{Cause, GroupSurvey, MIN_WITNESSES, failure_of};
-use quorlock::tools::{MEMBERSHIP_KEY_PREFIX, key_patterns};
+use quorlock::seam::cli::{
+    Cause, GroupSurvey, MIN_WITNESSES, failure_of, majority, membership_key,
+};
+use quorlock::tools::key_patterns;
 use quorlock::{NodeError, NodeErrorKind, NodeStatus, Redlock};
 use tokio::time::timeout;
 
@@ -39,7 +41,7 @@ impl Facts {
     }
 
     pub(crate) fn quorum(&self) -> usize {
-        self.nodes.len() / 2 + 1
+        majority(self.nodes.len())
     }
 
     pub(crate) fn needs_every_node(&self) -> bool {
@@ -276,7 +278,7 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
     let prefix = cluster.key("");
     let (statuses, surveys) =
         try_join(redlock.connect(), cluster.builder().survey_groups()).await?;
-    let record = format!("{MEMBERSHIP_KEY_PREFIX}{prefix}");
+    let record = membership_key(&prefix);
     let probe = |node| Probe { redlock, node, record: &record };
     let limit = redlock.time_limit().saturating_mul(PROBE_ROUND_TRIPS).max(PROBE_TIMEOUT);
     let probes =
@@ -314,7 +316,7 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
 
 /// Adds the facts that need commands without a key.
 pub(crate) async fn complete(redlock: &Redlock, facts: &mut Facts) {
-    let record = format!("{MEMBERSHIP_KEY_PREFIX}{}", facts.prefix);
+    let record = membership_key(&facts.prefix);
     let servers = facts.nodes.iter_mut().filter_map(|node| {
         let probe = Probe { redlock, node: &node.name, record: &record };
         Some(probe_without_keys(probe, &node.access.user, node.server.as_mut()?))

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorlock::NodeErrorKind;
-use quorlock::seam::cli::{GroupSurvey, MIN_WITNESSES, WitnessSurvey, WitnessView};
+use quorlock::seam::cli::{GroupSurvey, MIN_WITNESSES, WitnessSurvey, WitnessView, majority};
 
 use crate::doctor::facts::{Facts, Node};
 use crate::doctor::findings::{Problem, Severity};
@@ -231,7 +231,7 @@ pub(crate) fn many_witnesses(node: &Node, _: &Facts) -> Option<Problem> {
 pub(crate) fn low_quorum(node: &Node, _: &Facts) -> Option<Problem> {
     // A majority that counts dead sentinels could be more than the others can ever reach.
     let survey = node.survey.as_ref().filter(|survey| running(survey) >= survey.count)?;
-    let majority = survey.count / 2 + 1;
+    let majority = majority(survey.count);
     let quorum =
         views(survey).map(|(_, view)| view.quorum).find(|it| (1..majority).contains(it))?;
     let what = "has a Sentinel `quorum` below the majority";
@@ -246,7 +246,7 @@ pub(crate) fn high_quorum(node: &Node, _: &Facts) -> Option<Problem> {
     let quorum = views(survey).map(|(_, view)| view.quorum).find(|it| *it > survey.count)?;
     let what = "has a Sentinel `quorum` above the number of sentinels";
     let why = "No primary can be confirmed, and Sentinel cannot fail over for any application.";
-    let majority = survey.count / 2 + 1;
+    let majority = majority(survey.count);
     let fix = if majority <= running(survey) {
         format!(
             "check the network, and start any sentinels that are missing;\n\

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use quorlock::seam::cli::history::{Attempt, Attempts, MAX_JOBS, MAX_UNSCHEDULED_JOBS, Replies};
-use quorlock::seam::cli::join_failures;
-use quorlock::{Holders, NodeError, Redlock};
+use quorlock::{Holders, Redlock};
 
-use crate::failure::{Code, Failure, describe_input, is_denied, with_login_advice};
+use crate::failure::{Failure, describe_input, node_failure};
 use crate::history::timeline::{Evidence, Timeline};
 use crate::nodes::slot_name;
 use crate::print::shell_word;
@@ -133,16 +132,4 @@ pub(crate) fn limit_notice_for(count: usize) -> Option<String> {
 pub(crate) fn incomplete<T>(what: &str, replies: &Replies<T>) -> Option<Failure> {
     let what = || format!("cannot read {what} from a majority of the nodes");
     (!replies.has_quorum).then(|| node_failure(&what(), &replies.failures))
-}
-
-/// Returns an error that consists of `what` and the reason why each node failed.
-pub(crate) fn node_failure(what: &str, failures: &[NodeError]) -> Failure {
-    let list = join_failures(failures);
-    let hint = if failures.iter().any(is_denied) {
-        " `quorlock doctor` lists the missing ACL permissions."
-    } else {
-        ""
-    };
-    let message = format!("{what}.{hint} Failures: {list}");
-    Failure::new(Code::NoQuorum, with_login_advice(message, failures))
 }

@@ -14,7 +14,7 @@ use rustix::process::{Pid, getppid};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::history::read::node_failure;
+use crate::failure::node_failure;
 use crate::history::show::span;
 use crate::history::timeline::{Row, State};
 use crate::nodes::CLOSE_TIMEOUT;

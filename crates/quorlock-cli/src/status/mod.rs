@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::future::{join, join_all, try_join_all};
-use quorlock::seam::cli::Cause;
+use quorlock::seam::cli::{Cause, majority};
 use quorlock::tools::parse_addresses;
 use quorlock::{Error, Holder, Holders, NodeErrorKind, NodeStatus, Redlock, Resources};
 use serde_json::json;
@@ -144,7 +144,7 @@ pub(crate) async fn show_nodes(
     if cluster.waives_quarantine() && !is_json {
         print(WAIVER_NOTICE)?;
     }
-    if granting > statuses.len() / 2 {
+    if granting >= majority(statuses.len()) {
         return Ok(());
     }
     let mut why = "too few nodes grant new locks".to_owned();

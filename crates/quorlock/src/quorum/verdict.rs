@@ -27,7 +27,7 @@ pub(crate) enum Verdict {
 ///
 /// Always pass the number of configured nodes, including those that are down. Only then do any two
 /// quorums have a node in common, which is what prevents two clients from holding the same lock.
-pub(crate) const fn quorum(nodes: usize) -> usize {
+pub const fn quorum(nodes: usize) -> usize {
     nodes / 2 + 1
 }
 

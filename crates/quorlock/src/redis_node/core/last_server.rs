@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::quorum::membership::Durability;
+use crate::quorum::membership_record::MembershipRecord;
 
 /// The server that this client most recently found at a node's address.
 #[derive(Clone, Debug)]
@@ -30,8 +31,8 @@ impl LastServer {
         now: Instant,
         durability: Durability,
     ) -> bool {
-        let Some((a, a_since)) = parse_record(record) else { return false };
-        let Some((b, b_since)) = parse_record(&self.record) else { return false };
+        let Some((a, a_since)) = process_and_since(record) else { return false };
+        let Some((b, b_since)) = process_and_since(&self.record) else { return false };
         // A durable server that restarts with all its data gets a new `run_id` but keeps `SINCE`.
         let has_restarted = durability == Durability::AllOrNothing && b_since == a_since;
         run_id(b) != run_id(a)
@@ -43,7 +44,7 @@ impl LastServer {
 /// Returns whether a node may have forgotten locks, given that its membership record has changed
 /// from `before` to `record`. That is the case if the IDs differ or `SINCE` has moved forward.
 pub(crate) fn names_other_data(before: &str, record: &str) -> bool {
-    match (parse_record(before), parse_record(record)) {
+    match (process_and_since(before), process_and_since(record)) {
         // An earlier `SINCE` only means that the quarantine was shortened.
         (Some((old, old_since)), Some((new, new_since))) => old != new || new_since > old_since,
         _ => true,
@@ -51,9 +52,9 @@ pub(crate) fn names_other_data(before: &str, record: &str) -> bool {
 }
 
 /// Returns a record's `RUN_ID:REPLICATION_ID`, and its `SINCE` in milliseconds of server time.
-fn parse_record(record: &str) -> Option<(&str, u64)> {
-    let mut words = record.split(' ').skip(1);
-    Some((words.next()?, words.next()?.parse().ok()?))
+fn process_and_since(record: &str) -> Option<(&str, u64)> {
+    let record = MembershipRecord::parse(record)?;
+    Some((record.process, record.since.parse().ok()?))
 }
 
 /// Returns the `RUN_ID` of a `RUN_ID:REPLICATION_ID` pair. The replication ID does not identify a

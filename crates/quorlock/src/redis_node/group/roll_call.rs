@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::error::{Cause, Detail, Failure, NodeErrorKind};
+use crate::quorum::verdict::quorum;
 use crate::redis_node::address::group::{Endpoint, MAX_WITNESSES};
 use crate::redis_node::group::tenure::{Primary, Tenure};
 
@@ -194,7 +195,7 @@ impl<'a> RollCall<'a> {
 
     /// Returns the number of witnesses that must name the same tenure.
     pub(crate) fn needed(&self) -> usize {
-        self.quorum.max(self.listed.len() / 2 + 1)
+        self.quorum.max(quorum(self.listed.len()))
     }
 
     /// Returns the tenure that enough witnesses have named, if there is one.

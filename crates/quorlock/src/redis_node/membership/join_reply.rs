@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use redis::Value;
 
 use crate::error::{Failure, NodeErrorKind};
+use crate::quorum::membership_record::MembershipRecord;
 use crate::redis_node::group::tenure::Pause;
 use crate::redis_node::protocol::values::text;
 
@@ -120,7 +121,7 @@ impl JoinReply {
 
     /// Returns whether the record was written by a client with a group's URL.
     pub(super) fn has_group_record(&self) -> bool {
-        self.record.starts_with("2 ")
+        MembershipRecord::parse(&self.record).is_some_and(|record| record.is_group)
     }
 
     /// Returns what this reply shows about a group's pause.

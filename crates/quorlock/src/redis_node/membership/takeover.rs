@@ -5,6 +5,7 @@
 
 use crate::error::Failure;
 use crate::quorum::membership::ExpectedMembership;
+use crate::quorum::membership_record::MembershipRecord;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::peers::Takeover;
@@ -36,7 +37,10 @@ pub(crate) async fn users_of_record(
 /// Returns whether `join.lua` has marked the record for replacement by adding a leading zero to its
 /// timestamp.
 pub(super) fn is_expiring(record: &str) -> bool {
-    record.split(' ').nth(2).is_some_and(|since| since.len() > 1 && since.starts_with('0'))
+    let Some(MembershipRecord { since, .. }) = MembershipRecord::parse(record) else {
+        return false;
+    };
+    since.len() > 1 && since.starts_with('0')
 }
 
 #[cfg(test)]
