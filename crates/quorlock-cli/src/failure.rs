@@ -7,7 +7,7 @@ use std::{fmt, io};
 use quorlock::seam::cli::{BuilderMethod, Cause, failure_of, join_failures, suggested_method};
 use quorlock::{Error, InvalidInput, NodeError, NodeErrorKind, NodeStatus};
 
-use crate::print::say;
+use crate::output::print::say;
 
 /// An exit status that the CLI itself produces. `quorlock run` can also exit with the status of its
 /// command.

@@ -4,24 +4,16 @@
 
 #![cfg_attr(not(unix), allow(dead_code, reason = "`run` only parses its options on this platform"))]
 
-mod admin;
+mod commands;
 mod config;
-mod doctor;
 mod failure;
 mod help;
-mod history;
-mod lease;
-mod locks;
+mod job;
 mod membership;
 mod nodes;
 mod one_shot;
-mod print;
-mod run;
-mod schedule;
-mod status;
-mod table;
+mod output;
 mod text_file;
-mod transfer;
 #[cfg(unix)]
 mod unix;
 mod usage;
@@ -30,8 +22,10 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
+use crate::commands::{admin, doctor, history, lease, locks, run, status, transfer};
 use crate::config::ClusterArgs;
 use crate::failure::finish;
+use crate::output::print;
 use crate::usage::report_usage;
 
 /// Run commands under a distributed lock on Redis or Valkey

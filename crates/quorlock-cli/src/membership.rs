@@ -8,7 +8,7 @@ use quorlock::seam::cli::{MembershipRecord, membership_key};
 use quorlock::{Event, Observer, Redlock};
 use tokio::time::timeout;
 
-use crate::print::say;
+use crate::output::print::say;
 
 /// The key of the membership record, and the `max_ttl` that this client expects to find in it.
 pub(crate) struct ExpectedRecord {

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::config::{Cluster, ClusterArgs, duration, environment};
 use crate::failure::{Failure, Signal, join_statuses};
-use crate::print::{PROGRESS_DELAY, is_stderr_watched, say};
+use crate::output::print::{PROGRESS_DELAY, is_stderr_watched, say};
 #[cfg(unix)]
 use crate::unix::lock_info::withheld;
 

@@ -8,7 +8,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::print::{PROGRESS_DELAY, is_stderr_watched, say};
+use crate::output::print::{PROGRESS_DELAY, is_stderr_watched, say};
 
 /// The interval at which [`wait_for`] checks for signals.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

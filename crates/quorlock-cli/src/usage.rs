@@ -8,7 +8,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::config::{SETTINGS, variable_name};
 use crate::failure::Code;
-use crate::print::say;
+use crate::output::print::say;
 
 /// Options that other tools have, each with its equivalent here. clap compares only the spelling.
 const EQUIVALENT_OPTIONS: [(&str, &str); 4] =

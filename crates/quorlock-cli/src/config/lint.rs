@@ -13,7 +13,7 @@ use quorlock::{Event, Observer};
 use crate::config::duration;
 use crate::config::settings::{NODES, PASSWORDS, SettingError, Settings};
 use crate::failure::cause_of;
-use crate::print::say;
+use crate::output::print::say;
 
 const DURATION_OPTIONS: [&str; 6] =
     ["--ttl", "--max-hold", "--hold-at-least", "--wait", "-w", "--wait-for-nodes"];
