@@ -114,6 +114,14 @@ fn every_file_of_the_lock_imports_from_its_own_layer_or_a_lower_one() {
     assert_none(imports.against(LOCK_LAYERS));
 }
 
+#[test]
+fn the_shared_modules_of_the_cli_use_no_subcommand() {
+    let mut shared = under(&["crates/quorlock-cli/src"]);
+    shared.retain(|source| source.module() != "main" && !source.path.contains("/commands/"));
+    assert!(shared.len() > 20, "only {} shared files were found", shared.len());
+    assert_none(shared.iter().flat_map(|source| source.occurrences(&["commands::"])));
+}
+
 /// A method call needs no import, so the checks of imports cannot see it.
 #[test]
 fn no_method_call_leads_to_a_higher_layer() {
