@@ -141,6 +141,14 @@ fn only_the_hosts_that_do_the_work_mail_its_output() {
 }
 
 #[test]
+fn a_filter_that_finds_nothing_neither_causes_nor_hides_a_failure() {
+    if is_supported("bash -c true") {
+        let hosts = Hosts::new(&inline_line("grep warning"));
+        assert_eq!(hosts.fail_retry_and_skip(), ["", "", ""]);
+    }
+}
+
+#[test]
 fn a_line_for_bash_keeps_its_meaning() {
     if is_supported("bash -c true") {
         let hosts = Hosts::new(&inline_line("bash -c").replace("'...'", "'A=b dump &>dump.sql'"));
