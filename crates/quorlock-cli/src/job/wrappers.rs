@@ -3,7 +3,7 @@
 //! The result is stored on the nodes, so it must never be an argument, which could be a secret.
 //! Anything that is not known for certain therefore ends the search.
 
-/// A wrapper or interpreter, which runs the program or script that its arguments name.
+/// A program that runs the program or script that its arguments name. This includes interpreters.
 #[derive(Clone, Copy)]
 pub(super) struct Wrapper {
     pub(super) name: &'static str,

@@ -174,17 +174,17 @@ fn removal_advice(group: Option<&str>, running: usize, dead: &[&WitnessSurvey]) 
                      reach each other,";
     if running < MIN_WITNESSES {
         return format!(
-            "{condition} add new ones until {MIN_WITNESSES} are running\n\
+            "{condition} add new ones until {MIN_WITNESSES} are running;\n\
              do not use `{command}` before then, because too few would remain"
         );
     }
     if let Some(group) = group {
-        return format!("{condition} run this on each of those, 30s apart:\n{command} {group}");
+        return format!("{condition} run this on each running one, 30s apart:\n{command} {group}");
     }
     let ids: BTreeSet<_> = dead.iter().filter_map(|witness| witness.listed_as.as_ref()).collect();
     let commands: Vec<_> = ids.into_iter().map(|id| format!("\n{command} {id}")).collect();
     format!(
-        "{condition} remove them on each of those. First read\n\
+        "{condition} remove them on each running member. First read\n\
          \"Rules for operators\" in docs/sentinel-and-cluster.md if they own\n\
          or import slots{}",
         commands.concat()
