@@ -6,17 +6,18 @@
 #![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorlock::{Error, Event, Observer, Redlock};
+use quorlock_testkit::command_proxy::{Action, intercept};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::scaled;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::support::embedded::cut;
-use crate::support::{MINUTE, MS, SOMEBODY, all_vote};
+use crate::support::{MINUTE, MS, SOMEBODY, all_vote, pipes};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -225,6 +226,29 @@ async fn g7_a_backlog_fails_together_after_ten_seconds_without_a_quorum() {
         backlog.assert_all_are_waiting();
         // The handle needs some time to notice frozen nodes.
         backlog.assert_all_fail(5 * SECOND, |it| matches!(it, Error::NoQuorum { .. })).await;
+    }
+}
+
+/// Between their late replies, such nodes seem to have recovered.
+#[tokio::test(start_paused = true)]
+async fn g7_a_backlog_fails_on_time_if_attempts_time_out_but_other_replies_are_prompt() {
+    let (_nodes, net, builder) = pipes(3);
+    let is_slow = Arc::new(AtomicBool::new(false));
+    let is_late_attempt = {
+        let is_slow = Arc::clone(&is_slow);
+        move |words: &[String]| words[0] == "SET" && is_slow.load(Ordering::Relaxed)
+    };
+    let connector = intercept(&net, Action::Delay(550 * MS).when(is_late_attempt));
+    let redlock = builder.ttl(10 * SECOND).connector(connector).build().unwrap();
+    let guard = redlock.lock("a").await.unwrap();
+    let calls: JoinSet<_> = (0..100).map(|it| Kind::Exclusive.call(redlock.clone(), it)).collect();
+    sleep(SECOND).await;
+
+    is_slow.store(true, Ordering::Relaxed);
+    drop(guard);
+    let results = timeout(15 * SECOND, calls.join_all()).await.expect("every call returns");
+    for result in results {
+        assert!(matches!(result, Err(Error::NoQuorum { .. })), "{result:?}");
     }
 }
 
