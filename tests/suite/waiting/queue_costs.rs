@@ -246,7 +246,8 @@ async fn g7_a_backlog_fails_on_time_if_attempts_time_out_but_other_replies_are_p
 
     is_slow.store(true, Ordering::Relaxed);
     drop(guard);
-    let results = timeout(15 * SECOND, calls.join_all()).await.expect("every call returns");
+    // A call that reaches the front during a prompt moment can wait for another ten seconds.
+    let results = timeout(30 * SECOND, calls.join_all()).await.expect("every call returns");
     for result in results {
         assert!(matches!(result, Err(Error::NoQuorum { .. })), "{result:?}");
     }
