@@ -14,7 +14,7 @@ use quorlock_testkit::command_proxy::{Action, intercept};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::scaled;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::support::embedded::cut;
 use crate::support::{MINUTE, MS, SOMEBODY, all_vote, pipes};
@@ -241,14 +241,18 @@ async fn g7_a_backlog_fails_on_time_if_attempts_time_out_but_other_replies_are_p
     let connector = intercept(&net, Action::Delay(550 * MS).when(is_late_attempt));
     let redlock = builder.ttl(10 * SECOND).connector(connector).build().unwrap();
     let guard = redlock.lock("a").await.unwrap();
-    let calls: JoinSet<_> = (0..100).map(|it| Kind::Exclusive.call(redlock.clone(), it)).collect();
+    let mut calls: JoinSet<_> =
+        (0..100).map(|it| Kind::Exclusive.call(redlock.clone(), it)).collect();
     sleep(SECOND).await;
 
     is_slow.store(true, Ordering::Relaxed);
     drop(guard);
-    // A call that reaches the front during a prompt moment can wait for another ten seconds.
-    let results = timeout(30 * SECOND, calls.join_all()).await.expect("every call returns");
-    for result in results {
+    let start = Instant::now();
+    while !calls.is_empty() {
+        // The few calls that reach the front during a prompt moment can wait for another ten seconds.
+        let limit = if calls.len() > 5 { 15 * SECOND } else { 40 * SECOND };
+        let ended = timeout_at(start + limit, calls.join_next()).await.expect("a call returns");
+        let result = ended.unwrap().unwrap();
         assert!(matches!(result, Err(Error::NoQuorum { .. })), "{result:?}");
     }
 }
