@@ -5,6 +5,7 @@ mod contention;
 mod dead_waiters;
 mod estimates;
 mod long_waits;
+mod mixed_quorums;
 mod notifications;
 mod order;
 mod popular_names;
