@@ -229,9 +229,9 @@ async fn g7_a_backlog_fails_together_after_ten_seconds_without_a_quorum() {
     }
 }
 
-/// Between their late replies, such nodes seem to have recovered.
-#[tokio::test(start_paused = true)]
-async fn g7_a_backlog_fails_on_time_if_attempts_time_out_but_other_replies_are_prompt() {
+/// Checks that a backlog fails on time if attempts time out, although the nodes seem to have recovered
+/// between their late replies. `impatient` is the number of other calls, whose wait timeouts then expire.
+async fn check_backlog_with_late_attempts(impatient: u32) {
     let (_nodes, net, builder) = pipes(3);
     let is_slow = Arc::new(AtomicBool::new(false));
     let is_late_attempt = {
@@ -243,6 +243,9 @@ async fn g7_a_backlog_fails_on_time_if_attempts_time_out_but_other_replies_are_p
     let guard = redlock.lock("a").await.unwrap();
     let mut calls: JoinSet<_> =
         (0..100).map(|it| Kind::Exclusive.call(redlock.clone(), it)).collect();
+    let _impatient_calls: JoinSet<_> = (0..impatient)
+        .map(|it| redlock.lock("a").wait_for(2 * SECOND + it * 300 * MS).into_future())
+        .collect();
     sleep(SECOND).await;
 
     is_slow.store(true, Ordering::Relaxed);
@@ -255,6 +258,17 @@ async fn g7_a_backlog_fails_on_time_if_attempts_time_out_but_other_replies_are_p
         let result = ended.unwrap().unwrap();
         assert!(matches!(result, Err(Error::NoQuorum { .. })), "{result:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_a_backlog_fails_on_time_if_attempts_time_out_but_other_replies_are_prompt() {
+    check_backlog_with_late_attempts(0).await;
+}
+
+/// The last attempt before a wait timeout has too little time to show that the nodes are prompt.
+#[tokio::test(start_paused = true)]
+async fn g7_calls_with_wait_timeouts_do_not_keep_such_a_backlog_waiting() {
+    check_backlog_with_late_attempts(80).await;
 }
 
 #[tokio::test(start_paused = true)]
