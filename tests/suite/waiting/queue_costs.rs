@@ -230,8 +230,8 @@ async fn g7_a_backlog_fails_together_after_ten_seconds_without_a_quorum() {
 }
 
 /// Checks that a backlog fails on time if attempts time out, although the nodes seem to have recovered
-/// between their late replies. `impatient` is the number of other calls, whose wait timeouts then expire.
-async fn check_backlog_with_late_attempts(impatient: u32) {
+/// between their late replies. Each of `wait_timeouts` adds another call to the queue.
+async fn check_backlog_with_late_attempts(wait_timeouts: Vec<Duration>) {
     let (_nodes, net, builder) = pipes(3);
     let is_slow = Arc::new(AtomicBool::new(false));
     let is_late_attempt = {
@@ -243,9 +243,8 @@ async fn check_backlog_with_late_attempts(impatient: u32) {
     let guard = redlock.lock("a").await.unwrap();
     let mut calls: JoinSet<_> =
         (0..100).map(|it| Kind::Exclusive.call(redlock.clone(), it)).collect();
-    let _impatient_calls: JoinSet<_> = (0..impatient)
-        .map(|it| redlock.lock("a").wait_for(2 * SECOND + it * 300 * MS).into_future())
-        .collect();
+    let _others: JoinSet<_> =
+        wait_timeouts.into_iter().map(|it| redlock.lock("a").wait_for(it).into_future()).collect();
     sleep(SECOND).await;
 
     is_slow.store(true, Ordering::Relaxed);
@@ -262,13 +261,17 @@ async fn check_backlog_with_late_attempts(impatient: u32) {
 
 #[tokio::test(start_paused = true)]
 async fn g7_a_backlog_fails_on_time_if_attempts_time_out_but_other_replies_are_prompt() {
-    check_backlog_with_late_attempts(0).await;
+    check_backlog_with_late_attempts(Vec::new()).await;
 }
 
 /// The last attempt before a wait timeout has too little time to show that the nodes are prompt.
 #[tokio::test(start_paused = true)]
 async fn g7_calls_with_wait_timeouts_do_not_keep_such_a_backlog_waiting() {
-    check_backlog_with_late_attempts(80).await;
+    // The outcome depends on when the other calls wake, so try several intervals.
+    for interval in [300 * MS, 450 * MS, 700 * MS] {
+        let wait_timeouts = (0..40).map(|it| 2 * SECOND + it * interval).collect();
+        check_backlog_with_late_attempts(wait_timeouts).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
