@@ -29,6 +29,7 @@ enum Kind {
     ReadersAndWriters,
     SeveralNames,
     AnyOf,
+    MixedTtls,
 }
 
 impl Kind {
@@ -38,6 +39,10 @@ impl Kind {
             Self::Readers => redlock.read("a").await.map(drop),
             Self::ReadersAndWriters if number % 2 == 1 => redlock.read("a").await.map(drop),
             Self::Exclusive | Self::ReadersAndWriters => redlock.lock("a").await.map(drop),
+            Self::MixedTtls => {
+                let ttl = if number % 2 == 1 { 30 * SECOND } else { 2 * SECOND };
+                redlock.lock("a").ttl(ttl).await.map(drop)
+            }
             Self::SeveralNames => redlock.lock(["a", "b"]).await.map(drop),
             Self::AnyOf => redlock.any_of(["a", "b"]).await.map(drop),
         }
@@ -215,6 +220,25 @@ async fn g7_a_longer_queue_makes_no_more_attempts_in_an_outage_of_almost_ten_sec
 #[tokio::test(start_paused = true)]
 async fn g7_a_longer_queue_makes_no_more_attempts_in_a_long_outage_with_a_wait_timeout() {
     assert_constant_attempts(few_cases(Kind::SeveralNames), 13 * SECOND, Some(MINUTE)).await;
+}
+
+/// After a stall, the late replies are too slow for the short TTL, but not for the long one.
+#[tokio::test(start_paused = true)]
+async fn g7_calls_with_different_ttls_stay_queued_through_a_brief_outage() {
+    const LENGTH: u64 = 600;
+    for fault in [Fault::Frozen, Fault::Unreachable] {
+        for nodes in [1, 3] {
+            let case = Case { kind: Kind::MixedTtls, fault, nodes };
+            let mut backlog = Backlog::new(case, LENGTH, None).await;
+            backlog.begin_outage();
+            sleep(1_500 * MS).await;
+            backlog.end_outage().await;
+            sleep(2 * SECOND).await;
+            backlog.assert_all_are_waiting();
+            let attempts = backlog.attempts.take();
+            assert!(attempts < LENGTH / 3, "{case:?}: {attempts} attempts");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
