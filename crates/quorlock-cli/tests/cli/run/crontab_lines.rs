@@ -4,7 +4,9 @@
 
 use std::fs;
 
-use jiff::Timestamp;
+use jiff::civil::Date;
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ToSpan};
 use quorlock_testkit::manual_page;
 use tempfile::{TempDir, tempdir};
 
@@ -27,7 +29,9 @@ const INSTALL_PROGRAMS: &str = r#"
     program stop 'echo stopped >>service'
     program start 'echo started >>service'
     program is-primary '[ $QUORLOCK_LABEL != standby ]'
-    program is-workday '[ ! -e holiday ]'
+    program is-workday '[ "${1:-$(date -u +%Y-%m-%d)}" = "$(cat workday)" ]'
+    program psql 'echo "$2"; exec dump'
+    program long-report 'dd if=/dev/zero bs=1024 count=2048 2>/dev/null | tr "\0" "\n" && exec dump'
 "#;
 
 /// The output of the attempt that fails.
@@ -47,11 +51,21 @@ fn listed_line(word: &str) -> &'static str {
     listing.lines().find(|line| line.contains(word)).unwrap()
 }
 
+/// Returns the manual's inline code that contains `word`.
+fn inline_code(word: &str) -> &'static str {
+    let mut spans = section().split('`').skip(1).step_by(2);
+    spans.find(|span| span.contains(word)).unwrap()
+}
+
 /// Returns a line that wraps the manual's inline command that contains `word`.
 fn inline_line(word: &str) -> String {
-    let mut spans = section().split('`').skip(1).step_by(2);
-    let command = spans.find(|span| span.contains(word)).unwrap();
-    format!("quorlock run ... -- {command}")
+    format!("quorlock run ... -- {}", inline_code(word))
+}
+
+/// Returns the last day of a recent month, which is never today.
+fn past_month_end() -> Date {
+    let today = Timestamp::now().to_zoned_datetime(TimeZone::UTC).date();
+    today.first_of_month() - 1.day()
 }
 
 struct Hosts {
@@ -62,14 +76,24 @@ struct Hosts {
 
 impl Hosts {
     fn new(line: &str) -> Self {
-        println!("{line}");
+        // This run is already due, so no start sleeps.
+        Self::with_schedule(line, &Timestamp::now().strftime("0 %H * * *").to_string())
+    }
+
+    /// Returns hosts that start the run of `date` after that day has ended.
+    fn late_for(line: &str, date: Date) -> Self {
+        Self::with_schedule(line, &format!("59 23 {} {} *", date.day(), date.month()))
+    }
+
+    fn with_schedule(line: &str, schedule: &str) -> Self {
+        println!("{schedule} {line}");
         let directory = tempdir().unwrap();
         let mut install = isolated("sh");
         install.args(["-ec", INSTALL_PROGRAMS]).current_dir(&directory);
         assert!(install.status().unwrap().success());
-        // This run is already due, so no start sleeps.
-        let job = Timestamp::now().strftime("--timezone UTC --schedule '0 %H * * *' job");
-        let line = line.replace("...", &job.to_string());
+        assert!(!line.replace(r"\%", "").contains('%'), "cron would end the command at `%`");
+        let job = format!("--timezone UTC --schedule '{schedule}' job");
+        let line = line.replace("...", &job).replace(r"\%", "%");
         Self { nodes: Nodes::with(1, ""), directory, line }
     }
 
@@ -149,6 +173,24 @@ fn a_filter_that_finds_nothing_neither_causes_nor_hides_a_failure() {
 }
 
 #[test]
+fn a_filter_that_shortens_the_output_neither_causes_nor_hides_a_failure() {
+    if is_supported("bash -c true") {
+        // The report is too long for a pipe's buffer.
+        let work = format!("'long-report | {} >top'", inline_code("sed "));
+        let hosts = Hosts::new(&inline_line("pipefail -c '...'").replace("'...'", &work));
+        assert_eq!(hosts.fail_retry_and_skip(), ["", "", ""]);
+        assert_eq!(hosts.read("top").lines().count(), 20);
+    }
+}
+
+#[test]
+fn nested_quotes_keep_their_argument_and_the_rest_of_the_command() {
+    let hosts = Hosts::new(&inline_line("psql"));
+    assert_eq!(hosts.fail_retry_and_skip(), ["", "", ""]);
+    assert_eq!(hosts.read("orders.txt"), format!("TABLE orders\n{SECOND}"));
+}
+
+#[test]
 fn a_line_for_bash_keeps_its_meaning() {
     if is_supported("bash -c true") {
         let hosts = Hosts::new(&inline_line("bash -c").replace("'...'", "'A=b dump &>dump.sql'"));
@@ -199,13 +241,32 @@ fn a_standby_records_neither_a_success_nor_a_failure() {
     assert_eq!(hosts.fail_retry_and_skip(), [FIRST, SECOND, ""]);
 }
 
-#[test]
-fn a_condition_that_all_hosts_share_completes_a_run_that_has_no_work() {
-    let line = inline_line("is-workday");
-    assert_eq!(Hosts::new(&line).fail_retry_and_skip(), [FIRST, SECOND, ""]);
+/// Checks that late starts of `line` do the work for the run of `workday`, and complete the
+/// previous day's run without it.
+fn check_date_test(line: &str, workday: Date) {
+    let hosts = Hosts::late_for(line, workday);
+    hosts.write("workday", &workday.to_string());
+    assert_eq!(hosts.fail_retry_and_skip(), [FIRST, SECOND, ""]);
 
-    let hosts = Hosts::new(&line);
-    hosts.write("holiday", "");
+    let hosts = Hosts::late_for(line, workday - 1.day());
+    hosts.write("workday", &workday.to_string());
     assert_eq!(hosts.run("first"), "");
     hosts.expect_latest_attempt("succeeded", "first");
+}
+
+#[test]
+fn a_start_after_midnight_tests_the_date_of_its_run() {
+    check_date_test(&inline_line("is-workday"), past_month_end());
+}
+
+#[test]
+fn gnu_date_finds_the_weekday_and_the_end_of_the_month_of_a_late_run() {
+    if is_supported("date -u -d '2000-01-01 tomorrow'") {
+        let date = past_month_end();
+        let is_weekday = format!("[ $({}) = {} ]", inline_code("%w"), date.strftime("%w"));
+        for condition in [&is_weekday, inline_code("tomorrow")] {
+            let line = format!("quorlock run ... -- sh -c 'if {condition}; then backup; fi'");
+            check_date_test(&line, date);
+        }
+    }
 }
