@@ -1,5 +1,5 @@
-//! Tests that aborting a task and then closing the handle releases the task's lock before the
-//! runtime shuts down.
+//! Tests that closing a handle at shutdown ends its waiting calls, and releases the locks of its
+//! aborted or finished tasks before the runtime shuts down.
 
 #![expect(deprecated, reason = "`run_once` is released, so it must keep working")]
 
@@ -8,11 +8,14 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use quorlock::{Builder, Error, Redlock};
+use quorlock::{Builder, Error, Redlock, Term};
+use quorlock_testkit::manual_page;
 use tokio::runtime::Builder as Runtime;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
-use tokio::time::{Instant, sleep};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::support::embedded::client;
 use crate::support::{BOUND, MINUTE, MS, cluster, holders, patient, pipes};
 
 /// Delays the end of an aborted task, as a busy worker thread would.
@@ -101,4 +104,78 @@ async fn close_returns_promptly_while_the_caller_still_holds_a_guard() {
         assert!(start.elapsed() <= most + 2 * MS, "{:?}", start.elapsed());
         assert!(guard.is_valid());
     }
+}
+
+#[expect(unused_qualifications, reason = "this is a copy of a listing")]
+async fn campaign(redlock: Redlock) -> Result<(), Error> {
+    while let Err(error) = redlock.lead("scheduler", schedule).await? {
+        eprintln!("resigned after an error: {error}");
+        tokio::time::sleep(Duration::from_secs(5)).await;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_function_above_is_the_listing_of_the_guide() {
+    let page = manual_page("library.md");
+    let listing = &page[page.find("async fn campaign(").unwrap()..];
+    let (function, _) = listing.split_once("\n}\n").unwrap();
+    assert!(include_str!("shutdown.rs").contains(function), "{function}");
+}
+
+/// How long work continues after it has been told to return. This is many TTLs.
+const LAST_BATCH: Duration = Duration::from_secs(30);
+
+async fn schedule(_: Term) -> std::io::Result<()> {
+    sleep(LAST_BATCH).await;
+    Ok(())
+}
+
+/// Unlike `campaign`, this returns before the nodes have received its release.
+async fn work_with_guard(redlock: Redlock) -> Result<(), Error> {
+    let guard = redlock.lock("scheduler").await?;
+    guard.run(sleep(LAST_BATCH)).await
+}
+
+/// Follows "Shut down cleanly" in docs/library.md for a task that may be waiting for a lock.
+async fn shut_down(redlock: &Redlock, task: JoinHandle<Result<(), Error>>) -> Result<(), Error> {
+    redlock.close(BOUND).await.expect("every release should be confirmed");
+    let outcome = task.await.expect("the task should not panic");
+    redlock.close(BOUND).await.expect("every release should be confirmed");
+    outcome
+}
+
+async fn check_shutdown(start: impl Fn(Redlock) -> JoinHandle<Result<(), Error>>) {
+    let (nodes, _, _) = pipes(3);
+    let (leader, _leader_net) = client(&nodes, 10 * MS).await;
+    let (standby, _standby_net) = client(&nodes, 10 * MS).await;
+    // This client's requests overtake any release that is still in flight.
+    let (successor, _successor_net) = client(&nodes, Duration::ZERO).await;
+    let is_free =
+        async || successor.try_lock("scheduler").await.expect("the nodes should reply").is_some();
+    let leading = start(leader.clone());
+    sleep(500 * MS).await;
+    let waiting = start(standby.clone());
+    sleep(500 * MS).await;
+
+    let outcome = timeout(500 * MS, shut_down(&standby, waiting)).await;
+    assert!(matches!(outcome, Ok(Err(Error::Closed))), "{outcome:?}");
+
+    let compete = async {
+        sleep(LAST_BATCH / 2).await;
+        assert!(!is_free().await, "the leader should keep its lock while it works");
+    };
+    let (outcome, ()) = tokio::join!(shut_down(&leader, leading), compete);
+    outcome.expect("the leader should finish its work");
+    assert!(is_free().await, "the nodes should have received the release");
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_first_stops_a_standby_and_lets_the_leader_finish() {
+    check_shutdown(|redlock| tokio::spawn(campaign(redlock))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_again_waits_for_the_release_of_a_guard_that_outlived_the_first_close() {
+    check_shutdown(|redlock| tokio::spawn(work_with_guard(redlock))).await;
 }
