@@ -261,6 +261,23 @@ async fn g7_a_panicking_credentials_callback_marks_the_node_down_instead_of_hang
     assert!(error.to_string().contains("the credentials callback panicked"), "{error}");
 }
 
+/// A callback that reads a file panics if tokio cannot start a thread for it.
+#[tokio::test(start_paused = true)]
+async fn a_handle_connects_after_its_credentials_callback_has_panicked() {
+    let (nodes, _net, builder) = pipes(1);
+    nodes[0].set_password(Some(PASSWORD));
+    let calls = AtomicUsize::new(0);
+    let vault = move |_: &str| {
+        let is_first = calls.fetch_add(1, Ordering::Relaxed) == 0;
+        async move {
+            assert!(!is_first, "deliberate panic in the callback");
+            Ok((String::new(), PASSWORD.to_owned()))
+        }
+    };
+    let redlock = builder.credentials(vault).build().unwrap();
+    assert!(redlock.lock("a").await.unwrap().is_valid());
+}
+
 #[tokio::test(start_paused = true)]
 async fn pending_credentials_for_one_node_do_not_delay_the_others() {
     let (nodes, _net, builder) = pipes(3);

@@ -3,7 +3,7 @@
 //!
 //! Host names are resolved and certificates are loaded again for every connection, on tokio's
 //! blocking thread pool. All of its threads may be busy or stuck, so the last good result is used
-//! if this takes too long.
+//! if this takes too long, or if no thread can be started.
 //!
 //! A stream fails if the server sends far more data than the client's requests justify. The parser
 //! buffers each reply until it is complete, so an endless reply would otherwise exhaust memory.
@@ -16,6 +16,7 @@ mod unverified;
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
+use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -39,6 +40,7 @@ use crate::runtime::lock;
 pub(crate) const DOWN_BEHIND_PROXY: &str =
     "the server may be down behind a proxy or a published container port";
 const NO_DNS_REPLY: &str = "the DNS lookup of the host name has not finished";
+const NO_THREAD: &str = "cannot start a thread; the process may have reached its limit";
 const NO_CREDENTIALS: &str = "the `credentials` callback has not returned yet";
 #[cfg(feature = "_tls")]
 const NO_TLS_REPLY: &str =
@@ -394,8 +396,21 @@ impl<T: Clone + Send + Sync + 'static> LastGood<T> {
         {
             state.end(&left, &fetched);
         }
-        let begin = || fetch().map_err(Arc::new).boxed().shared();
-        (state.fetching.get_or_insert_with(begin).clone(), state.last.clone())
+        let last = state.last.clone();
+        let begin = || fall_back_on_panic(fetch(), last.clone()).map_err(Arc::new).boxed().shared();
+        (state.fetching.get_or_insert_with(begin).clone(), last)
+    }
+}
+
+/// Awaits `fetch`, and returns the `last` value if it panics, as tokio does if it cannot start a
+/// thread. A shared future would otherwise repeat the panic for every later caller.
+async fn fall_back_on_panic<T>(
+    fetch: BoxFuture<'static, io::Result<T>>,
+    last: Option<T>,
+) -> io::Result<T> {
+    match AssertUnwindSafe(fetch).catch_unwind().await {
+        Ok(fetched) => fetched,
+        Err(_) => last.ok_or_else(|| io::Error::other(NO_THREAD)),
     }
 }
 

@@ -98,6 +98,35 @@ async fn a_hanging_fetch_falls_back_to_the_last_value_and_is_not_duplicated() {
     assert_eq!(latest.last(), Some(3));
 }
 
+/// Runs `future` on a new runtime. Unless `has_threads` is set, that runtime cannot start a thread.
+fn block_on<F: Future>(has_threads: bool, future: F) -> F::Output {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    if !has_threads {
+        builder.thread_stack_size(usize::MAX / 2);
+    }
+    builder.enable_all().build().unwrap().block_on(future)
+}
+
+#[test]
+fn a_name_resolves_again_after_a_failure_to_start_a_thread() {
+    let names = DnsCache::default();
+    let error = block_on(false, names.addresses("localhost", 1)).unwrap_err();
+    assert!(error.to_string().contains("cannot start a thread"), "{error}");
+    let addresses = block_on(true, names.addresses("localhost", 1)).unwrap();
+    assert_eq!(block_on(false, names.addresses("localhost", 1)).unwrap(), addresses);
+}
+
+/// TLS relies on this, because it has no fallback for other errors.
+#[test]
+fn the_last_value_is_used_while_no_thread_can_be_started() {
+    let latest = LastGood::default();
+    for (has_threads, value, expected) in [(true, 1, 1), (false, 2, 1)] {
+        let fetch = async move { Ok(tokio::task::spawn_blocking(move || value).await?) };
+        assert_eq!(block_on(has_threads, latest.get(|| fetch.boxed())).unwrap(), expected);
+    }
+    assert_eq!(block_on(true, latest.get(|| ready(Ok(3)).boxed())).unwrap(), 3);
+}
+
 #[tokio::test(start_paused = true)]
 async fn all_callers_wait_for_the_first_value() {
     let latest = LastGood::default();
