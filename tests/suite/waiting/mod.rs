@@ -13,6 +13,7 @@ mod progress;
 mod queue_costs;
 mod queue_faults;
 mod queues;
+mod retry_limit;
 mod slots;
 mod steady_load;
 mod timeouts;

@@ -20,6 +20,7 @@ use crate::lock::guard::Guard;
 use crate::lock::hold::renewer::{AutoRenew, Renewer};
 use crate::lock::hold::{HeldLock, no_quorum};
 use crate::lock::wait::local_queue::LocalQueues;
+use crate::lock::wait::retry_limit::RetryLimit;
 use crate::lock::wait::slots::Slots;
 use crate::lock::wait::timing::{AverageRoundTrip, LaggingHomes};
 use crate::lock::wait::waiter_keys::WaiterKeys;
@@ -70,6 +71,7 @@ pub(crate) struct Client {
     pub(crate) slots: Slots,
     pub(crate) reads: Reads,
     pub(crate) round_trip: AverageRoundTrip,
+    pub(crate) retry_limit: RetryLimit,
     pub(crate) closing: CloseSignal,
     #[cfg(feature = "schedule")]
     pub(crate) throttle: Throttle,
@@ -108,6 +110,7 @@ impl Client {
             slots: Slots::default(),
             reads: Reads::default(),
             round_trip: AverageRoundTrip::default(),
+            retry_limit: RetryLimit::new(),
             closing: CloseSignal::default(),
             #[cfg(feature = "schedule")]
             throttle: Throttle {

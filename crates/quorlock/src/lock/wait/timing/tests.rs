@@ -102,3 +102,39 @@ fn a_pause_of_the_process_does_not_count_as_a_round_trip() {
     round_trip.note(3_000 * MS, 50 * MS);
     assert_eq!(round_trip.average(), 50 * MS);
 }
+
+#[test]
+fn a_call_waits_for_a_permit_until_it_may_retry_or_its_time_is_up() {
+    let start = SystemClock.now();
+    let at = |millis: u32| start + millis * MS;
+    for (retry_at, now, expected) in [
+        (50, 49, PermitWait::Until(at(50))),
+        (50, 50, PermitWait::RetryOnce),
+        (150, 99, PermitWait::Until(at(100))),
+        (150, 100, PermitWait::GiveUp),
+        (50, 100, PermitWait::GiveUp),
+    ] {
+        let mut limit = WaitLimit::new(start, Some(100 * MS));
+        assert_eq!(limit.plan_permit_wait(at(retry_at), at(now)), expected, "{retry_at} {now}");
+    }
+}
+
+#[test]
+fn the_quorums_of_other_calls_extend_the_default_wait_to_at_most_twenty_seconds() {
+    let start = SystemClock.now();
+    let at = |seconds| start + Duration::from_secs(seconds);
+    for (wait_for, failing_since, quorum, deadline) in [
+        (None, 2, 1, 12),
+        (None, 0, 3, 13),
+        (None, 0, 10, 20),
+        (None, 5, 11, 20),
+        (None, 30, 35, 40),
+        (Some(5), 0, 3, 5),
+    ] {
+        let mut limit = WaitLimit::new(start, wait_for.map(Duration::from_secs));
+        limit.note_no_quorum(at(failing_since));
+        limit.note_quorum_of_other_call(at(quorum));
+        let plan = limit.plan_permit_wait(at(100), at(deadline - 1));
+        assert_eq!(plan, PermitWait::Until(at(deadline)), "{wait_for:?} {failing_since} {quorum}");
+    }
+}
