@@ -15,5 +15,6 @@ mod queue_faults;
 mod queues;
 mod retry_limit;
 mod slots;
+mod slow_server;
 mod steady_load;
 mod timeouts;
