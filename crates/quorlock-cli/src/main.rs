@@ -23,7 +23,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::commands::{admin, doctor, history, lease, locks, run, status, transfer};
-use crate::config::ClusterArgs;
+use crate::config::ConfigArgs;
 use crate::failure::finish;
 use crate::output::print;
 use crate::usage::report_usage;
@@ -46,7 +46,7 @@ struct Cli {
     #[arg(long, global = true, value_name = "FORMAT", default_value = "text")]
     log_format: print::LogFormat,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    config: ConfigArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -76,24 +76,24 @@ fn main() -> ExitCode {
     if let Some(code) = run::run_internal_role() {
         return code;
     }
-    let Cli { cluster, log_format, command } = match Cli::try_parse() {
+    let Cli { config, log_format, command } = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return report_usage(error, Cli::command()),
     };
     print::set_format(log_format);
     match command {
-        Command::Run(args) => run::run(&cluster, &args),
-        Command::Status(args) => finish(status::status(&cluster, &args)),
-        Command::Jobs(args) => finish(history::jobs(&cluster, &args)),
-        Command::History(args) => finish(history::history(&cluster, &args)),
-        Command::Locks(args) => finish(locks::locks(&cluster, &args)),
-        Command::Hold(args) => finish(lease::hold(&cluster, args)),
-        Command::Extend(args) => finish(lease::extend(&cluster, args)),
-        Command::Release(args) => finish(lease::release(&cluster, args)),
-        Command::Export(args) => finish(transfer::export::export(&cluster, &args)),
-        Command::Import(args) => finish(transfer::import::import(&cluster, &args)),
-        Command::Bootstrap(args) => finish(admin::bootstrap(&cluster, &args)),
-        Command::Doctor(args) => doctor::doctor(&cluster, &args),
+        Command::Run(args) => run::run(&config, &args),
+        Command::Status(args) => finish(status::status(&config, &args)),
+        Command::Jobs(args) => finish(history::jobs(&config, &args)),
+        Command::History(args) => finish(history::history(&config, &args)),
+        Command::Locks(args) => finish(locks::locks(&config, &args)),
+        Command::Hold(args) => finish(lease::hold(&config, args)),
+        Command::Extend(args) => finish(lease::extend(&config, args)),
+        Command::Release(args) => finish(lease::release(&config, args)),
+        Command::Export(args) => finish(transfer::export::export(&config, &args)),
+        Command::Import(args) => finish(transfer::import::import(&config, &args)),
+        Command::Bootstrap(args) => finish(admin::bootstrap(&config, &args)),
+        Command::Doctor(args) => doctor::doctor(&config, &args),
         Command::Completions(args) => finish(help::completions(Cli::command(), &args)),
         Command::Man => finish(help::man(Cli::command())),
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::config::{Cluster, ClusterArgs, duration, environment};
+use crate::config::{Config, ConfigArgs, duration, environment};
 use crate::failure::{Failure, Signal, join_statuses};
 use crate::output::print::{PROGRESS_DELAY, is_stderr_watched, say};
 #[cfg(unix)]
@@ -25,22 +25,22 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) const WAIVER_ADVICE: &str = "for development or CI, add `?quarantine=off` to each URL, \
      which lets a restart give a lock to two clients";
 
-impl ClusterArgs {
+impl ConfigArgs {
     /// Loads and validates the settings, and prints warnings about any that are ignored or look
     /// like mistakes.
     ///
     /// # Errors
     ///
     /// Returns a message that explains what is missing or invalid. It never contains a password.
-    pub(crate) fn resolve(&self) -> Result<Cluster, String> {
+    pub(crate) fn resolve(&self) -> Result<Config, String> {
         #[cfg(unix)]
         let caller = withheld();
         // `quorlock run` exists only on Unix, so there is no enclosing process to inherit from.
         #[cfg(not(unix))]
         let caller = None;
-        let (cluster, notice) = self.resolve_in(environment(), caller)?;
+        let (config, notice) = self.resolve_in(environment(), caller)?;
         notice.into_iter().for_each(say);
-        Ok(cluster)
+        Ok(config)
     }
 }
 
@@ -52,10 +52,10 @@ impl ClusterArgs {
 ///
 /// Fails if `work` fails or is canceled, or if the handle or the runtime cannot be built.
 pub(crate) fn with_handle(
-    cluster: &Cluster,
+    config: &Config,
     work: impl AsyncFnOnce(&Redlock) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let redlock = cluster.builder().build()?;
+    let redlock = config.builder().build()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let outcome = runtime.block_on(async {
         #[cfg(unix)]
@@ -106,7 +106,7 @@ impl WaitArgs {
 /// Awaits `lock`. If that takes long and [someone is likely to read](is_stderr_watched) standard
 /// error, prints one message that names the lock's holder or the unavailable nodes.
 pub(crate) async fn with_progress<T>(
-    cluster: &Cluster,
+    config: &Config,
     redlock: &Redlock,
     names: &[String],
     lock: impl Future<Output = T>,
@@ -114,7 +114,7 @@ pub(crate) async fn with_progress<T>(
     let report_progress = async {
         while is_stderr_watched() {
             sleep(PROGRESS_DELAY).await;
-            if let Some(reason) = wait_reason(cluster, redlock, names).await {
+            if let Some(reason) = wait_reason(config, redlock, names).await {
                 say(format_args!("waiting: {reason}"));
                 break;
             }
@@ -129,30 +129,30 @@ pub(crate) async fn with_progress<T>(
 }
 
 /// Describes why the lock is unavailable. Returns `None` if it is free or its holders are unknown.
-async fn wait_reason(cluster: &Cluster, redlock: &Redlock, names: &[String]) -> Option<String> {
+async fn wait_reason(config: &Config, redlock: &Redlock, names: &[String]) -> Option<String> {
     if !redlock.has_quorum() {
-        return Some(no_quorum_reason(cluster, redlock).await);
+        return Some(no_quorum_reason(config, redlock).await);
     }
     let holders = redlock.holders(names).await.ok()?.by_quorum;
     let held = holders.iter().map(|holder| format!("`{}` is held by {holder}", holder.resource));
     Some(held.collect::<Vec<_>>().join("; ")).filter(|held| !held.is_empty())
 }
 
-async fn no_quorum_reason(cluster: &Cluster, redlock: &Redlock) -> String {
+async fn no_quorum_reason(config: &Config, redlock: &Redlock) -> String {
     let mut nodes = redlock.nodes();
     nodes.retain(|(_, status)| !status.may_grant());
     let statuses = join_statuses(&nodes);
     if !is_only_quarantine(&nodes) {
         return format!("too few nodes are ready to grant locks ({statuses})");
     }
-    if let Some(notice) = cluster.expected_record().max_ttl_notice(redlock).await {
+    if let Some(notice) = config.expected_record().max_ttl_notice(redlock).await {
         return notice;
     }
     let reason = format!(
         "a quarantine is normal after a server is started, flushed or promoted ({statuses})"
     );
     // The journal and a container's log usually belong to a production system.
-    if stderr().is_terminal() && !cluster.waives_quarantine() {
+    if stderr().is_terminal() && !config.waives_quarantine() {
         return format!("{reason}; {WAIVER_ADVICE}");
     }
     reason

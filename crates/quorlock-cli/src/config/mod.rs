@@ -1,9 +1,9 @@
 //! Loads the settings from command-line options, environment variables and configuration files.
 
-mod cluster;
 mod lint;
 mod login;
 mod settings;
+mod validated;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use toml::de::{DeTable, DeValue};
 
-pub(crate) use self::cluster::{Access, Cluster, duration, set_some};
 pub(crate) use self::lint::warn_about_names;
 use self::settings::{
     MergedSettings, NODES, PREFIX, QUARANTINE_IN_URL, RawSetting, Settings, SourceKind,
     has_password, nearest,
 };
 pub(crate) use self::settings::{SETTINGS, Withheld, variable_name};
+pub(crate) use self::validated::{Access, Config, duration, set_some};
 use crate::one_shot::is_descriptor;
 use crate::text_file::{line_at, read};
 
@@ -54,7 +54,7 @@ pub(crate) type Environment = BTreeMap<String, OsString>;
 /// `--nodes` may contain a password until it has been validated.
 #[derive(Args)]
 #[command(next_help_heading = "Nodes")]
-pub(crate) struct ClusterArgs {
+pub(crate) struct ConfigArgs {
     /// Use these nodes, separated by commas [env: QUORLOCK_NODES]
     #[arg(long, global = true, value_name = "URL,...")]
     nodes: Vec<String>,
@@ -63,7 +63,7 @@ pub(crate) struct ClusterArgs {
     config: Option<PathBuf>,
 }
 
-impl ClusterArgs {
+impl ConfigArgs {
     /// Merges and validates the settings from all sources. Also returns warnings about settings
     /// that are ignored or look like mistakes.
     ///
@@ -76,7 +76,7 @@ impl ClusterArgs {
         &self,
         mut environment: Environment,
         caller: Option<Withheld>,
-    ) -> Result<(Cluster, Vec<String>), String> {
+    ) -> Result<(Config, Vec<String>), String> {
         let mut merged = MergedSettings::default();
         merged.add(self.options()?, SourceKind::Direct)?;
         if let Some(path) = &self.config {
@@ -125,8 +125,8 @@ impl ClusterArgs {
         if environment.contains_key(&variable) && !nodes.values.concat().contains("quarantine=") {
             warnings.push(format!("{variable} is ignored: {QUARANTINE_IN_URL}"));
         }
-        let cluster = Cluster::new(settings.clone(), |name| read_variable(&environment, name));
-        Ok((cluster.map_err(|error| lint::explain(error, &settings))?, warnings))
+        let config = Config::new(settings.clone(), |name| read_variable(&environment, name));
+        Ok((config.map_err(|error| lint::explain(error, &settings))?, warnings))
     }
 
     fn options(&self) -> Result<Settings, String> {

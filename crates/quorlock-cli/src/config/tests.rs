@@ -45,8 +45,8 @@ impl Host {
         self.variables.iter().map(|(name, value)| (name.clone(), value.into())).collect()
     }
 
-    fn resolve(&self, options: &ClusterArgs) -> Result<Cluster, String> {
-        options.resolve_in(self.environment(), None).map(|(cluster, _)| cluster)
+    fn resolve(&self, options: &ConfigArgs) -> Result<Config, String> {
+        options.resolve_in(self.environment(), None).map(|(config, _)| config)
     }
 
     /// Resolves the settings and returns those that are defined, as JSON.
@@ -55,30 +55,30 @@ impl Host {
     }
 
     /// Returns the error from resolving the settings, with the home directory replaced by `~`.
-    fn error(&self, options: &ClusterArgs) -> String {
+    fn error(&self, options: &ConfigArgs) -> String {
         let Err(error) = self.resolve(options) else { panic!("the settings should be rejected") };
         error.replace(&self.home.path().display().to_string(), "~")
     }
 }
 
-fn data(cluster: &Cluster) -> BTreeMap<String, serde_json::Value> {
-    let serde_json::Value::Object(all) = serde_json::to_value(cluster).unwrap() else {
-        panic!("a cluster should serialize to an object")
+fn data(config: &Config) -> BTreeMap<String, serde_json::Value> {
+    let serde_json::Value::Object(all) = serde_json::to_value(config).unwrap() else {
+        panic!("a `Config` should serialize to an object")
     };
     all.into_iter().filter(|(_, value)| !value.is_null()).collect()
 }
 
-fn nodes(urls: &[&str]) -> ClusterArgs {
-    ClusterArgs { nodes: urls.iter().map(|&url| url.to_owned()).collect(), config: None }
+fn nodes(urls: &[&str]) -> ConfigArgs {
+    ConfigArgs { nodes: urls.iter().map(|&url| url.to_owned()).collect(), config: None }
 }
 
-fn named(path: PathBuf) -> ClusterArgs {
-    ClusterArgs { nodes: Vec::new(), config: Some(path) }
+fn named(path: PathBuf) -> ConfigArgs {
+    ConfigArgs { nodes: Vec::new(), config: Some(path) }
 }
 
 /// Returns the node names that the library derives from the URLs.
-fn names(cluster: &Cluster) -> Vec<String> {
-    let redlock = cluster.builder().build().unwrap();
+fn names(config: &Config) -> Vec<String> {
+    let redlock = config.builder().build().unwrap();
     redlock.nodes().into_iter().map(|(name, _)| name).collect()
 }
 
@@ -104,8 +104,8 @@ fn encoding_case_and_list_syntax_do_not_change_the_settings() {
             .into(),
     ] {
         let host = Host::new().with_default_file(&text);
-        let cluster = host.resolve(&nodes(&[])).unwrap_or_else(|error| panic!("{error}"));
-        assert_eq!(names(&cluster), expected, "{}", String::from_utf8_lossy(&text));
+        let config = host.resolve(&nodes(&[])).unwrap_or_else(|error| panic!("{error}"));
+        assert_eq!(names(&config), expected, "{}", String::from_utf8_lossy(&text));
         let read = host.read();
         assert_eq!((&read["ttl"]["secs"], &read["prefix"]), (&30.into(), &"é/".into()));
     }
@@ -142,7 +142,7 @@ fn options_override_variables_and_variables_override_the_file() {
     let read = host.read();
     assert_eq!((&read["prefix"], &read["label"]), (&"variable/".into(), &"file".into()));
     let host = host.with("QUORLOCK_NODES", "redis://variable");
-    let resolved_nodes = |options: &ClusterArgs| names(&host.resolve(options).unwrap());
+    let resolved_nodes = |options: &ConfigArgs| names(&host.resolve(options).unwrap());
     assert_eq!(resolved_nodes(&nodes(&[])), ["variable:6379/0"]);
     assert_eq!(
         resolved_nodes(&nodes(&["redis://option", "redis://b"])),
@@ -175,8 +175,8 @@ fn the_default_file_is_searched_for_in_the_standard_directories() {
 
 /// Returns the settings that `quorlock run` would withhold from its command on `host`.
 fn withheld(host: &Host) -> Withheld {
-    let cluster = host.resolve(&nodes(&[])).unwrap_or_else(|error| panic!("{error}"));
-    Withheld::new(cluster.settings, &host.environment())
+    let config = host.resolve(&nodes(&[])).unwrap_or_else(|error| panic!("{error}"));
+    Withheld::new(config.settings, &host.environment())
 }
 
 /// Returns the names of the variables that are removed from the command's environment.
@@ -390,9 +390,9 @@ fn the_hosts_of_a_group_are_one_node_and_only_they_get_its_password() {
     let file = "nodes = 'redis+sentinel://a,b,c/g?sentinel_password=s'\npassword = 'p'";
     let has_login = |url: &str| {
         let host = Host::new().with_default_file(file);
-        let cluster = host.resolve(&nodes(&[url])).unwrap();
-        assert_eq!(cluster.access().len(), 1);
-        data(&cluster).contains_key("login")
+        let config = host.resolve(&nodes(&[url])).unwrap();
+        assert_eq!(config.access().len(), 1);
+        data(&config).contains_key("login")
     };
     assert!(Host::new().with_default_file(file).read().contains_key("login"));
     assert!(has_login("redis+sentinel://c,a/g"));
@@ -425,8 +425,8 @@ fn a_starved_runtime_is_blamed_on_the_host_without_naming_a_rust_method() {
     use futures::FutureExt;
 
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let cluster = Host::new().resolve(&nodes(&["redis://127.0.0.1:1"])).unwrap();
-    let redlock = cluster.builder().build().unwrap();
+    let config = Host::new().resolve(&nodes(&["redis://127.0.0.1:1"])).unwrap();
+    let redlock = config.builder().build().unwrap();
     // The connection task is spawned on a runtime that never runs it.
     let starved = runtime();
     let entered = starved.enter();

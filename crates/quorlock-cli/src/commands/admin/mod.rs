@@ -11,7 +11,7 @@ use quorlock::{Error, Holder, NodeErrorKind, Redlock};
 use tokio::time::{sleep, timeout};
 
 use crate::commands::status::show_nodes;
-use crate::config::{Cluster, ClusterArgs};
+use crate::config::{Config, ConfigArgs};
 use crate::failure::{Code, Failure, with_login_advice, without_node};
 use crate::nodes::with_handle;
 use crate::output::print::{escape_controls, print, say};
@@ -81,9 +81,9 @@ fn is_starting(error: &Error) -> bool {
     !failures.is_empty() && failures.iter().all(|failure| failure.kind() == NodeErrorKind::Down)
 }
 
-pub(crate) fn bootstrap(cluster: &ClusterArgs, args: &BootstrapArgs) -> Result<(), Failure> {
-    let cluster = cluster.resolve()?;
-    with_handle(&cluster, async |redlock| {
+pub(crate) fn bootstrap(config: &ConfigArgs, args: &BootstrapArgs) -> Result<(), Failure> {
+    let config = config.resolve()?;
+    with_handle(&config, async |redlock| {
         args.confirm.confirm(BOOTSTRAP_WARNING).await?;
         let started = Instant::now();
         while let Err(error) = redlock.bootstrap().await {
@@ -92,7 +92,7 @@ pub(crate) fn bootstrap(cluster: &ClusterArgs, args: &BootstrapArgs) -> Result<(
             }
             sleep(Duration::from_millis(100)).await;
         }
-        show_nodes(&cluster, redlock, false).await
+        show_nodes(&config, redlock, false).await
     })
 }
 
@@ -110,9 +110,9 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Fails if the user does not confirm, the key is not a lock, too few nodes reply, or the same
 /// client still holds the lock afterward.
-pub(crate) fn force(cluster: &Cluster, name: &str, confirm: &ConfirmArgs) -> Result<(), Failure> {
-    let key = cluster.key(name);
-    with_handle(cluster, async |redlock| {
+pub(crate) fn force(config: &Config, name: &str, confirm: &ConfirmArgs) -> Result<(), Failure> {
+    let key = config.key(name);
+    with_handle(config, async |redlock| {
         // Unlike a query, this also shortens any quarantine that the new connections have started.
         redlock.connect().await?;
         let holders = redlock.holders(name).await?;

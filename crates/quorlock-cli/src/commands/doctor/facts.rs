@@ -13,7 +13,7 @@ use quorlock::tools::key_patterns;
 use quorlock::{NodeError, NodeErrorKind, NodeStatus, Redlock};
 use tokio::time::timeout;
 
-use crate::config::{Access, Cluster};
+use crate::config::{Access, Config};
 use crate::failure::{Failure, cause_of};
 
 /// The start of the lock names with which the nodes are tested.
@@ -274,17 +274,16 @@ const SETTINGS: [&str; 7] = [
 /// # Errors
 ///
 /// Fails only if the handle is unusable. An unresponsive node is recorded in the result instead.
-pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Facts, Failure> {
-    let prefix = cluster.key("");
-    let (statuses, surveys) =
-        try_join(redlock.connect(), cluster.builder().survey_groups()).await?;
+pub(crate) async fn collect(redlock: &Redlock, config: &Config) -> Result<Facts, Failure> {
+    let prefix = config.key("");
+    let (statuses, surveys) = try_join(redlock.connect(), config.builder().survey_groups()).await?;
     let record = membership_key(&prefix);
     let probe = |node| Probe { redlock, node, record: &record };
     let limit = redlock.time_limit().saturating_mul(PROBE_ROUND_TRIPS).max(PROBE_TIMEOUT);
     let probes =
         statuses.iter().map(|(node, _)| timeout(limit, probe_with_keys(probe(node), &prefix)));
     let servers = join_all(probes).await;
-    let nodes = statuses.iter().zip(cluster.access()).zip(servers).zip(surveys);
+    let nodes = statuses.iter().zip(config.access()).zip(servers).zip(surveys);
     let nodes = nodes.map(|((((name, node_status), access), server), survey)| {
         let mut status = Status::from(node_status);
         let probed = match server {
@@ -307,10 +306,10 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
         nodes,
         can_bootstrap,
         prefix,
-        has_durable_nodes: cluster.has_durable_nodes,
+        has_durable_nodes: config.has_durable_nodes,
         request_timeout: redlock.time_limit(),
-        ttl: cluster.ttl(),
-        max_ttl: cluster.max_ttl(),
+        ttl: config.ttl(),
+        max_ttl: config.max_ttl(),
     })
 }
 

@@ -16,7 +16,7 @@ use clap::Args;
 
 pub(crate) use self::facts::refusals;
 use self::findings::{Severity, show_json, show_text};
-use crate::config::ClusterArgs;
+use crate::config::ConfigArgs;
 use crate::failure::{Failure, finish};
 use crate::nodes::with_handle;
 
@@ -41,8 +41,8 @@ pub(crate) struct DoctorArgs {
     json: bool,
 }
 
-pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> ExitCode {
-    match diagnose(cluster, args) {
+pub(crate) fn doctor(config: &ConfigArgs, args: &DoctorArgs) -> ExitCode {
+    match diagnose(config, args) {
         Ok(worst) => ExitCode::from(match worst {
             Some(Severity::Error) => 2,
             Some(Severity::Warning) => 1,
@@ -53,18 +53,18 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> ExitCode {
 }
 
 /// Prints the findings and returns the highest severity, or `None` if there are no findings.
-fn diagnose(cluster: &ClusterArgs, args: &DoctorArgs) -> Result<Option<Severity>, Failure> {
-    let cluster = cluster.resolve()?.for_checking();
+fn diagnose(config: &ConfigArgs, args: &DoctorArgs) -> Result<Option<Severity>, Failure> {
+    let config = config.resolve()?.for_checking();
     let mut worst = None;
-    with_handle(&cluster, async |redlock| {
-        let mut facts = facts::collect(redlock, &cluster).await?;
+    with_handle(&config, async |redlock| {
+        let mut facts = facts::collect(redlock, &config).await?;
         test_locks::acquire(redlock, &mut facts).await;
         // Send the commands without keys last, because a proxy may respond by closing the connection.
         facts::complete(redlock, &mut facts).await;
         let findings = rules::evaluate(&facts);
         worst = findings.first().map(|finding| finding.problem.severity);
         let show = if args.json { show_json } else { show_text };
-        Ok(show(&facts, &findings, &cluster.sources())?)
+        Ok(show(&facts, &findings, &config.sources())?)
     })?;
     Ok(worst)
 }

@@ -14,7 +14,7 @@ use quorlock::seam::cli::schedule::check_clock;
 use quorlock::{Error, Redlock};
 use wildmatch::WildMatch;
 
-use crate::config::{ClusterArgs, duration};
+use crate::config::{ConfigArgs, duration};
 use crate::failure::{Code, Failure, describe_input, node_failure};
 use crate::job::read::{Job, JobReader, incomplete, limit_notice_for};
 use crate::job::show;
@@ -99,8 +99,8 @@ impl ViewArgs {
     }
 }
 
-pub(crate) fn jobs(cluster: &ClusterArgs, args: &JobsArgs) -> Result<(), Failure> {
-    with_handle(&cluster.resolve()?.for_reading(), async |redlock| {
+pub(crate) fn jobs(config: &ConfigArgs, args: &JobsArgs) -> Result<(), Failure> {
+    with_handle(&config.resolve()?.for_reading(), async |redlock| {
         redlock.connect().await?;
         let names = redlock.history().names().await;
         let mut problems = Vec::from_iter(incomplete("the list of jobs", &names));
@@ -186,9 +186,9 @@ fn print_jobs(mut jobs: Vec<(&str, Summary)>, args: &JobsArgs) -> std::io::Resul
     show::JOBS.print(jobs.iter().map(|(name, job)| show::job_cells(name, job, now, &zone)))
 }
 
-pub(crate) fn history(cluster: &ClusterArgs, args: &HistoryArgs) -> Result<(), Failure> {
+pub(crate) fn history(config: &ConfigArgs, args: &HistoryArgs) -> Result<(), Failure> {
     let HistoryArgs { view, name, .. } = args;
-    with_handle(&cluster.resolve()?.for_reading(), async |redlock| {
+    with_handle(&config.resolve()?.for_reading(), async |redlock| {
         // A damaged list of jobs can contain any name, so `--forget` accepts invalid ones.
         if args.forget {
             redlock.connect().await?;

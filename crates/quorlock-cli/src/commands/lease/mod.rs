@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use self::file::{Destination, Record, StoredLease};
 use self::origin::{Match, Origin};
 use crate::commands::admin::{ConfirmArgs, force};
-use crate::config::{Cluster, ClusterArgs, duration, set_some, warn_about_names};
+use crate::config::{Config, ConfigArgs, duration, set_some, warn_about_names};
 use crate::failure::{Code, Failure};
 use crate::nodes::{WaitArgs, with_handle, with_progress};
 use crate::output::print::is_stderr_watched;
@@ -94,13 +94,13 @@ pub(crate) struct ReleaseArgs {
 /// How long `hold` waits for all nodes to connect before it tries to acquire the lock.
 const CONNECT_GRACE: Duration = Duration::from_millis(500);
 
-pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure> {
+pub(crate) fn hold(config: &ConfigArgs, args: HoldArgs) -> Result<(), Failure> {
     let HoldArgs { wait, ttl, lease, names } = args;
     warn_about_names(&names);
-    let cluster = cluster.resolve()?;
+    let config = config.resolve()?;
     // Open the destination first, so that an unwritable file does not leave a lock behind.
     let destination = Destination::open(lease)?;
-    with_handle(&cluster, async |redlock| {
+    with_handle(&config, async |redlock| {
         #[cfg(unix)]
         check_not_nested(redlock, &names, &callers()).await?;
         // Try to acquire the lock on every node, not just on the first quorum to connect. The next
@@ -111,13 +111,13 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
         let request = set_some(request, ttl, LockRequest::ttl);
         let limit = wait.limit().map(|limit| limit.saturating_sub(started.elapsed()));
         let request = set_some(request, limit, LockRequest::wait_for);
-        let lease = match with_progress(&cluster, redlock, &names, request.into_future()).await {
+        let lease = match with_progress(&config, redlock, &names, request.into_future()).await {
             Err(Error::Held { .. }) if wait.no_wait && !is_stderr_watched() => {
                 return Err(Failure::new(Code::Held, ""));
             }
             guard => guard?.into_lease()?,
         };
-        let record = Record { lease, origin: Some(origin_of(&cluster)) };
+        let record = Record { lease, origin: Some(origin_of(&config)) };
         let written = destination.save(&record);
         if written.is_err() {
             redlock.release_lease(&record.lease).await?;
@@ -126,11 +126,11 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
     })
 }
 
-pub(crate) fn extend(cluster: &ClusterArgs, args: ExtendArgs) -> Result<(), Failure> {
-    let cluster = cluster.resolve()?;
+pub(crate) fn extend(config: &ConfigArgs, args: ExtendArgs) -> Result<(), Failure> {
+    let config = config.resolve()?;
     let mut stored = StoredLease::read(args.lease)?;
-    let settings = check_settings(&stored.record, &cluster)?;
-    with_handle(&cluster, async |redlock| {
+    let settings = check_settings(&stored.record, &config)?;
+    with_handle(&config, async |redlock| {
         let guard = match redlock.resume_lease(&stored.record.lease).await {
             Ok(guard) => guard,
             Err(error) => {
@@ -144,7 +144,7 @@ pub(crate) fn extend(cluster: &ClusterArgs, args: ExtendArgs) -> Result<(), Fail
     })
 }
 
-pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Failure> {
+pub(crate) fn release(config: &ConfigArgs, args: ReleaseArgs) -> Result<(), Failure> {
     if args.name.is_some() && args.force.is_none() {
         return Err(Failure::new(
             Code::Misuse,
@@ -153,18 +153,18 @@ pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Fa
              client and use `--force NAME`",
         ));
     }
-    let cluster = cluster.resolve()?;
+    let config = config.resolve()?;
     if let Some(mut names) = args.force {
         names.extend(args.name);
         let [name] = &names[..] else {
             return Err("--force requires exactly one lock name".to_owned().into());
         };
-        return force(&cluster.for_reading(), name, &args.confirm);
+        return force(&config.for_reading(), name, &args.confirm);
     }
     let stored = StoredLease::read(args.lease)?;
-    let settings = check_settings(&stored.record, &cluster)?;
+    let settings = check_settings(&stored.record, &config)?;
     let mut may_be_held = false;
-    let released = with_handle(&cluster, async |redlock| {
+    let released = with_handle(&config, async |redlock| {
         match redlock.resume_lease(&stored.record.lease).await {
             Ok(guard) => guard.release().await.map_err(lease_failure)?,
             Err(error) => {
@@ -207,9 +207,9 @@ fn lease_failure(error: Error) -> Failure {
 const RETRY_ADVICE: &str =
     "The lease is unchanged; retry with the settings that `quorlock hold` used";
 
-fn origin_of(cluster: &Cluster) -> Origin {
-    let nodes = cluster.access().into_iter().map(|node| node.address.to_string()).collect();
-    Origin::new(cluster.key(""), nodes, cluster.node_names.clone().unwrap_or_default())
+fn origin_of(config: &Config) -> Origin {
+    let nodes = config.access().into_iter().map(|node| node.address.to_string()).collect();
+    Origin::new(config.key(""), nodes, config.node_names.clone().unwrap_or_default())
 }
 
 /// Compares the current settings with those recorded in a lease, without contacting the nodes.
@@ -217,8 +217,8 @@ fn origin_of(cluster: &Cluster) -> Origin {
 /// # Errors
 ///
 /// Fails if the current settings definitely refer to different keys.
-fn check_settings(record: &Record, cluster: &Cluster) -> Result<Match, String> {
-    match record.origin.as_ref().map_or(Match::Unknown, |it| it.compare(&origin_of(cluster))) {
+fn check_settings(record: &Record, config: &Config) -> Result<Match, String> {
+    match record.origin.as_ref().map_or(Match::Unknown, |it| it.compare(&origin_of(config))) {
         Match::Different(difference) => Err(format!("{difference}. {RETRY_ADVICE}")),
         settings => Ok(settings),
     }

@@ -18,7 +18,7 @@ use crate::commands::run::emptied_output::EmptiedOutput;
 use crate::commands::run::link::{Link, Notice, Outcome, Report, socket_pair};
 use crate::commands::run::shutdown::{LOSS_ADVICE, launcher_kills_at, pause_message, time_to_kill};
 use crate::commands::run::{RunArgs, supervisor};
-use crate::config::{Cluster, Withheld};
+use crate::config::{Config, Withheld};
 use crate::failure::Code;
 use crate::nodes::CLOSE_TIMEOUT;
 use crate::output::print::{format, say};
@@ -40,10 +40,10 @@ const SUPERVISOR: &str = "the process that renews it (`ql-keeper`)";
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Runs the command under the lock and exits the same way as the command.
-pub(crate) fn run(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> ExitCode {
+pub(crate) fn run(config: &Config, args: &RunArgs, withheld: &Withheld) -> ExitCode {
     let restore_terminal = save_terminal();
     let emptied_output = EmptiedOutput::detect(args);
-    let (outcome, has_run) = start(cluster, args, withheld).unwrap_or_else(|error| {
+    let (outcome, has_run) = start(config, args, withheld).unwrap_or_else(|error| {
         say(format_args!("failed to start: {error}"));
         (Outcome::Exit(Code::Misuse as u8), false)
     });
@@ -64,7 +64,7 @@ pub(crate) fn run(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> Exi
 }
 
 /// Starts the supervisor, and returns the outcome and whether the command has run.
-fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<(Outcome, bool)> {
+fn start(config: &Config, args: &RunArgs, withheld: &Withheld) -> io::Result<(Outcome, bool)> {
     // The supervisor cannot look these up itself, because `/proc` may hide this process from it.
     let callers = callers();
     signals::block()?;
@@ -92,7 +92,7 @@ fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<(
         // and the command never starts.
         let stdin = io::stdin();
         let descriptors = [stdin.as_fd(), launcher.valid_until.file().as_fd()];
-        let settings = (cluster, args, format(), callers, withheld);
+        let settings = (config, args, format(), callers, withheld);
         let sent = launcher.supervisor.send_setup(descriptors, &settings);
         sent.step("send the settings to `ql-keeper`")?;
         close_stdin_and_stdout();

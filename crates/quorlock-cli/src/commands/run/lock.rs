@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::commands::run::RunArgs;
-use crate::config::{Cluster, set_some};
+use crate::config::{Config, set_some};
 use crate::failure::{Code, Failure, cause_of, describe, with_login_advice};
 use crate::job::program::program_of;
 use crate::output::print::{is_stderr_watched, say};
@@ -355,14 +355,14 @@ impl Observer for EventWatcher {
 
 /// Builds a handle that is configured from `args` and reports to `events`.
 pub(crate) fn handle(
-    cluster: &Cluster,
+    config: &Config,
     args: &RunArgs,
     events: EventWatcher,
 ) -> Result<Redlock, Error> {
-    let is_quiet = cluster.waives_quarantine() && !args.verbose && !is_stderr_watched();
+    let is_quiet = config.waives_quarantine() && !args.verbose && !is_stderr_watched();
     let warnings = Warnings { is_quiet, eviction: Once::new(), old_members: Once::new() };
-    let observers = (cluster.observer(), (warnings, (TakeoverWarning::default(), events)));
-    let builder = cluster.builder().program(program_of(&args.command)).observer(observers);
+    let observers = (config.observer(), (warnings, (TakeoverWarning::default(), events)));
+    let builder = config.builder().program(program_of(&args.command)).observer(observers);
     set_some(builder, args.ttl, Builder::ttl).build()
 }
 

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use self::report::Report;
 use crate::commands::doctor::refusals;
-use crate::config::{Cluster, ClusterArgs, duration};
+use crate::config::{Config, ConfigArgs, duration};
 use crate::failure::{Code, Failure, cause_of, describe_status, describe_statuses, without_node};
 use crate::job::once::OnceArgs;
 use crate::nodes::{WAIVER_ADVICE, is_only_quarantine, with_handle};
@@ -57,24 +57,24 @@ pub(crate) struct StatusArgs {
     names: Vec<String>,
 }
 
-pub(crate) fn status(cluster: &ClusterArgs, args: &StatusArgs) -> Result<(), Failure> {
+pub(crate) fn status(config: &ConfigArgs, args: &StatusArgs) -> Result<(), Failure> {
     args.once.check()?;
     if io::stderr().is_terminal() && args.names.iter().any(|name| is_node_url(name)) {
         say("a URL is used as a lock name; to check that server, pass the URL with `--nodes`");
     }
-    let cluster = cluster.resolve()?;
-    let cluster =
-        if args.names.is_empty() { cluster.for_listing_nodes() } else { cluster.for_reading() };
+    let config = config.resolve()?;
+    let config =
+        if args.names.is_empty() { config.for_listing_nodes() } else { config.for_reading() };
     // `show_nodes` has its own notice.
-    let needs_notice = cluster.waives_quarantine() && !args.names.is_empty();
+    let needs_notice = config.waives_quarantine() && !args.names.is_empty();
     // A crontab discards only the standard output of a check, and emails everything else.
     let is_notice_in_report = needs_notice && args.once.is_set() && !args.json;
     if needs_notice && !is_notice_in_report {
         say(WAIVER_NOTICE);
     }
     let footer = is_notice_in_report.then_some(WAIVER_NOTICE);
-    with_handle(&cluster, async |redlock| match args.names.as_slice() {
-        [] => show_nodes(&cluster, redlock, args.json).await,
+    with_handle(&config, async |redlock| match args.names.as_slice() {
+        [] => show_nodes(&config, redlock, args.json).await,
         names if args.watch => watch(redlock, names, args).await,
         names => show(redlock, names, args, footer).await,
     })
@@ -99,7 +99,7 @@ const REQUIRED_PERMISSIONS: [&str; 3] = ["+set", "+pexpire", "+pttl"];
 ///
 /// Fails if the nodes that grant new locks do not form a quorum.
 pub(crate) async fn show_nodes(
-    cluster: &Cluster,
+    config: &Config,
     redlock: &Redlock,
     is_json: bool,
 ) -> Result<(), Failure> {
@@ -107,12 +107,12 @@ pub(crate) async fn show_nodes(
     // A node that passed the handshake may still reject writes, so send it test commands.
     let refusals = statuses
         .iter()
-        .map(|(node, _)| timeout(redlock.time_limit(), refusal(redlock, node, cluster)));
-    let record = cluster.expected_record();
+        .map(|(node, _)| timeout(redlock.time_limit(), refusal(redlock, node, config)));
+    let record = config.expected_record();
     let (refusals, notice) = join(join_all(refusals), record.max_ttl_notice(redlock)).await;
     // The parameter does not skip the wait after a change of `max_ttl`.
     let can_waive =
-        notice.is_none() && !cluster.waives_quarantine() && is_only_quarantine(&statuses);
+        notice.is_none() && !config.waives_quarantine() && is_only_quarantine(&statuses);
     notice.into_iter().for_each(say);
     // Each JSON object must be complete by itself.
     let messages = if is_json {
@@ -120,9 +120,9 @@ pub(crate) async fn show_nodes(
     } else {
         describe_statuses(&statuses)
     };
-    let quarantine = if cluster.waives_quarantine() { "off" } else { "on" };
+    let quarantine = if config.waives_quarantine() { "off" } else { "on" };
     let mut granting = 0;
-    let nodes = statuses.iter().zip(cluster.access()).zip(messages);
+    let nodes = statuses.iter().zip(config.access()).zip(messages);
     for ((((node, node_status), access), message), refusal) in nodes.zip(refusals) {
         let why = match node_status {
             _ if node_status.may_grant() => {
@@ -141,7 +141,7 @@ pub(crate) async fn show_nodes(
             print(&format!("{node}: {status}"))?;
         }
     }
-    if cluster.waives_quarantine() && !is_json {
+    if config.waives_quarantine() && !is_json {
         print(WAIVER_NOTICE)?;
     }
     if granting >= majority(statuses.len()) {
@@ -162,8 +162,8 @@ pub(crate) async fn show_nodes(
 
 /// Returns the error with which `node` rejects a command that is needed to acquire or renew a lock,
 /// if there is one.
-async fn refusal(redlock: &Redlock, node: &str, cluster: &Cluster) -> Option<String> {
-    let prefix = cluster.key("");
+async fn refusal(redlock: &Redlock, node: &str, config: &Config) -> Option<String> {
+    let prefix = config.key("");
     for (permission, error) in refusals(redlock, node, &prefix).await {
         // Without a prefix, the user's ACL may cover only specific lock names, and not the test
         // key.

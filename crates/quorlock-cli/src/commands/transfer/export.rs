@@ -17,7 +17,7 @@ use super::node::{Node, argument, number};
 use super::record::{BATCH_SIZE, Entry, Kind, MAX_NUMBER, MAX_VALUE_BYTES, NAMESPACES, Record};
 use super::report::{Omission, Progress, counted};
 use crate::commands::locks::PAGE_SIZE;
-use crate::config::ClusterArgs;
+use crate::config::ConfigArgs;
 use crate::failure::{Failure, node_failure};
 use crate::nodes::with_handle;
 use crate::output::print::{is_stderr_watched, say};
@@ -48,15 +48,15 @@ pub(crate) struct ExportArgs {
     file: PathBuf,
 }
 
-pub(crate) fn export(cluster: &ClusterArgs, args: &ExportArgs) -> Result<(), Failure> {
-    let cluster = cluster.resolve()?.for_reading();
-    let prefix = cluster.key("");
+pub(crate) fn export(config: &ConfigArgs, args: &ExportArgs) -> Result<(), Failure> {
+    let config = config.resolve()?.for_reading();
+    let prefix = config.key("");
     let unwritable = |error: io::Error| match error.kind() {
         ErrorKind::BrokenPipe => Failure::from(error),
         _ => format!("cannot write {}: {error}", args.file.display()).into(),
     };
     let destination = Destination::open(&args.file).map_err(unwritable)?;
-    with_handle(&cluster, async |redlock| {
+    with_handle(&config, async |redlock| {
         let stores = RecordStore::connect(redlock).await?;
         let mut nodes: Vec<_> = stores.into_iter().map(|it| Node::new(it, &prefix)).collect();
         let mut output = Output::new(&destination, &prefix)?;

@@ -130,17 +130,17 @@ fn node_specific_settings_are_merged_only_for_the_same_nodes() {
             host = host.with(name, if *value == CONFIG.1 { &production } else { value });
         }
         let named = (!config.is_empty()).then(|| host.write("named.toml", config));
-        let options = ClusterArgs { config: named, ..nodes(options) };
+        let options = ConfigArgs { config: named, ..nodes(options) };
         let home = host.home.path().display().to_string();
         match (options.resolve_in(host.environment(), None), expected) {
-            (Ok((cluster, warnings)), Ok((nodes, prefix, login))) => {
-                let names = names(&cluster).join(" ").replace(":6379/0", "");
+            (Ok((config, warnings)), Ok((nodes, prefix, login))) => {
+                let names = names(&config).join(" ").replace(":6379/0", "");
                 let warnings = warnings.concat().replace(&home, "~");
                 assert!(
                     warnings.contains(notice) && warnings.is_empty() == notice.is_empty(),
                     "{index}: {warnings}"
                 );
-                let data = data(&cluster);
+                let data = data(&config);
                 let text = |value: Option<&serde_json::Value>| {
                     value.and_then(|value| value.as_str()).unwrap_or_default().to_owned()
                 };
@@ -205,21 +205,21 @@ fn misspelled_and_quoted_variables_are_rejected() {
 fn a_nested_command_inherits_the_settings_unless_it_specifies_nodes() {
     let caller = Host::new().with("QUORLOCK_NODES", "redis://y").with("QUORLOCK_TTL", "20s");
     let file = caller.write("production", PRODUCTION);
-    let (cluster, _) = named(file)
+    let (config, _) = named(file)
         .resolve_in(caller.environment(), None)
         .unwrap_or_else(|error| panic!("{error}"));
-    let withheld = Withheld::new(cluster.settings, &caller.environment());
+    let withheld = Withheld::new(config.settings, &caller.environment());
     let nested = |variables: &[(&str, &str)], options: &[&str], withheld: &Withheld| {
         let mut host = Host::new().with_default_file("nodes = 'redis://z'");
         for (name, value) in variables {
             host = host.with(name, value);
         }
         let resolved = nodes(options).resolve_in(host.environment(), Some(withheld.clone()));
-        let (cluster, _) = resolved.unwrap_or_else(|error| panic!("{error}"));
-        let data = data(&cluster);
+        let (config, _) = resolved.unwrap_or_else(|error| panic!("{error}"));
+        let data = data(&config);
         let login = data.get("login").map(|login| login["password"]["Text"].clone());
         let prefix = data.get("prefix").and_then(|prefix| prefix.as_str()).unwrap_or_default();
-        (names(&cluster).len(), prefix.to_owned(), login)
+        (names(&config).len(), prefix.to_owned(), login)
     };
     let (own, production) =
         (("QUORLOCK_NODES", "redis://y"), (3, "cron:".into(), Some("p".into())));

@@ -31,7 +31,7 @@ pub(crate) struct Access {
 /// The validated settings for a set of nodes, which `quorlock run` also sends to its supervisor.
 /// This type does not implement `Debug`, because it may contain passwords.
 #[derive(Clone, Deserialize, Serialize)]
-pub(crate) struct Cluster {
+pub(crate) struct Config {
     urls: Vec<String>,
     login: Option<Login>,
     sentinel_password: Option<Password>,
@@ -66,7 +66,7 @@ enum Purpose {
     Checking,
 }
 
-impl Cluster {
+impl Config {
     /// Parses `settings` and checks that the library accepts them. `variable` looks up an
     /// environment variable.
     ///
@@ -93,7 +93,7 @@ impl Cluster {
         let contents = |name| Some((settings.path(name).ok()??, settings.contents(name)?.into()));
         let login = Login::find(&settings, &addresses, &variable)?;
         let sentinel_password = Password::for_sentinels(&settings, &addresses, &variable)?;
-        let cluster = Self {
+        let config = Self {
             login_hint: login_hint(login.as_ref(), sentinel_password.as_ref(), &settings),
             login,
             sentinel_password,
@@ -113,11 +113,11 @@ impl Cluster {
             label: settings.text("label")?.or_else(host_name),
             settings: Settings::default(),
         };
-        cluster.builder().build().map_err(|error| {
+        config.builder().build().map_err(|error| {
             let source = source_of(&error, &settings).unwrap_or(&nodes.source);
             SettingError::at(source, describe(&error))
         })?;
-        Ok(Self { settings, ..cluster })
+        Ok(Self { settings, ..config })
     }
 
     /// Returns the settings that `quorlock run` keeps out of its command's environment.
