@@ -114,7 +114,20 @@ pub enum Cause {
     Mismatch {
         /// Says what to do about it.
         advice: String,
+        /// Says how the record differs.
+        kind: MismatchKind,
     },
+}
+
+/// How a membership record differs from a client's settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MismatchKind {
+    /// Only `max_ttl` differs.
+    MaxTtl,
+    /// The list of nodes differs, and `max_ttl` may differ too.
+    Nodes,
+    /// The record is retired, cannot be parsed, or is from clients with another kind of URL.
+    Foreign,
 }
 
 /// The beginnings of error replies. They are tried first, because the rest of these replies may

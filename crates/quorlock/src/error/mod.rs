@@ -15,8 +15,8 @@ use std::time::Duration;
 #[cfg(feature = "schedule")]
 use std::time::SystemTime;
 
-pub use self::cause::Cause;
 pub(crate) use self::cause::Detail;
+pub use self::cause::{Cause, MismatchKind};
 use self::invalid_input::InvalidInput;
 #[cfg(feature = "schedule")]
 pub use self::missed::MissCause;

@@ -2,7 +2,7 @@
 //! missing, and whether the connection is secure.
 
 use quorlock::NodeErrorKind;
-use quorlock::seam::cli::{Cause, EXAMPLE_PREFIX};
+use quorlock::seam::cli::{Cause, EXAMPLE_PREFIX, MismatchKind};
 use quorlock::tools::key_patterns;
 
 use crate::commands::doctor::facts::{Facts, Fault, Node, Server, Status};
@@ -163,14 +163,13 @@ fn same_server(node: &Node, facts: &Facts) -> Problem {
 
 /// Returns whether a membership record differs in more than its `max_ttl`.
 fn lists_other_nodes(fault: &Fault) -> bool {
-    fault.kind == NodeErrorKind::ConfigMismatch && !fault.details.starts_with("`max_ttl`")
+    matches!(fault.cause, Some(Cause::Mismatch { kind, .. }) if kind != MismatchKind::MaxTtl)
 }
 
-fn mismatch(advice: &str, fault: &Fault, facts: &Facts) -> Problem {
+fn mismatch(kind: MismatchKind, advice: &str, fault: &Fault, facts: &Facts) -> Problem {
     let agreeing = facts.nodes.iter().filter(|node| !node.is_unusable()).count();
     // A record that is retired, or is from another kind of client, is not a mistake to be deleted.
-    let is_other_kind = fault.details.starts_with("its membership record");
-    let fix = if agreeing >= facts.quorum() && !is_other_kind {
+    let fix = if agreeing >= facts.quorum() && kind != MismatchKind::Foreign {
         "most nodes agree with this client, so on the other nodes only, follow\n\
          \"Correct a wrong membership record\" in docs/maintenance.md"
             .to_owned()
@@ -198,7 +197,7 @@ fn from_cause(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
         }
         // Some servers, such as Redis 6, do not report which command in a script was denied.
         Some(Cause::Denied) => command_denied(),
-        Some(Cause::Mismatch { advice }) => mismatch(advice, fault, facts),
+        Some(Cause::Mismatch { advice, kind }) => mismatch(*kind, advice, fault, facts),
         Some(Cause::Sentinel { advice }) => {
             let why = "A sentinel stores no locks, but it can name the primary that does.";
             Problem::new("sentinel", Severity::Error, "is a Sentinel", why, advice.clone())

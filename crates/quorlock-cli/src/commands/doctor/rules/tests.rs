@@ -6,7 +6,7 @@ use quorlock::NodeErrorKind::{
     self, Cluster, ConfigMismatch, Disconnected, Down, Misconfigured, NoAnswer, Refused, Replica,
     SameServer, Unclear,
 };
-use quorlock::seam::cli::Cause;
+use quorlock::seam::cli::{Cause, MismatchKind};
 use quorlock::tools::{Address, parse_addresses};
 
 use crate::commands::doctor::facts::{ClockReading, Facts, Fault, KeySample, Node, Server, Status};
@@ -83,7 +83,10 @@ fn fault(kind: NodeErrorKind, message: &str) -> Fault {
     let details = message.split_once(" (").and_then(|(_, rest)| rest.rsplit_once(')'));
     let details = details.map_or(message, |(details, _)| details).to_owned();
     let cause = match kind {
-        ConfigMismatch => Some(Cause::Mismatch { advice: "use the recorded value".to_owned() }),
+        ConfigMismatch => Some(Cause::Mismatch {
+            advice: "use the recorded value".to_owned(),
+            kind: MismatchKind::MaxTtl,
+        }),
         _ => Cause::of_reply(&details),
     };
     Fault { kind, cause, message: message.to_owned(), details }
