@@ -16,7 +16,7 @@ mod unverified;
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -30,6 +30,7 @@ use futures::{FutureExt, StreamExt, TryFutureExt};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, lookup_host};
+use tokio::task::spawn_blocking;
 
 use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::redis_node::address::Server;
@@ -40,7 +41,7 @@ use crate::runtime::lock;
 pub(crate) const DOWN_BEHIND_PROXY: &str =
     "the server may be down behind a proxy or a published container port";
 const NO_DNS_REPLY: &str = "the DNS lookup of the host name has not finished";
-const NO_THREAD: &str = "cannot start a thread; the process may have reached its limit";
+const NO_THREAD: &str = "cannot start a thread; the process may have reached its thread limit";
 const NO_CREDENTIALS: &str = "the `credentials` callback has not returned yet";
 #[cfg(feature = "_tls")]
 const NO_TLS_REPLY: &str =
@@ -370,18 +371,20 @@ impl<T: Clone + Send + Sync + 'static> LastGood<T> {
         fetch: impl FnOnce() -> BoxFuture<'static, io::Result<T>>,
     ) -> io::Result<T> {
         let (fetching, last) = self.begin(fetch);
-        let too_long = match last {
-            Some(_) => SystemClock.sleep_until(saturating_add(SystemClock.now(), FETCH_TIMEOUT)),
-            None => Box::pin(pending()),
-        };
-        tokio::select! {
+        let too_long = SystemClock.sleep_until(saturating_add(SystemClock.now(), FETCH_TIMEOUT));
+        let fetched = tokio::select! {
             biased;
-            fetched = fetching.clone() => {
-                lock(&self.0).end(&fetching, &fetched);
-                fetched.map_err(|error| io::Error::new(error.kind(), error))
+            fetched = fetching.clone() => fetched,
+            () = too_long => {
+                request_thread();
+                if let Some(last) = last {
+                    return Ok(last);
+                }
+                fetching.clone().await
             }
-            () = too_long => last.ok_or_else(|| io::ErrorKind::TimedOut.into()),
-        }
+        };
+        lock(&self.0).end(&fetching, &fetched);
+        fetched.map_err(|error| io::Error::new(error.kind(), error))
     }
 
     fn begin(
@@ -402,8 +405,16 @@ impl<T: Clone + Send + Sync + 'static> LastGood<T> {
     }
 }
 
-/// Awaits `fetch`, and returns the `last` value if it panics, as tokio does if it cannot start a
-/// thread. A shared future would otherwise repeat the panic for every later caller.
+/// Makes tokio start a blocking thread, unless one is idle.
+///
+/// If tokio cannot start a thread while another is busy, it leaves the fetch queued, and does not try
+/// again until it receives another task.
+fn request_thread() {
+    drop(catch_unwind(|| spawn_blocking(|| ())));
+}
+
+/// Awaits `fetch`, and returns the `last` value if it panics, as tokio does if it has no blocking
+/// thread and cannot start one. A shared future would otherwise repeat the panic indefinitely.
 async fn fall_back_on_panic<T>(
     fetch: BoxFuture<'static, io::Result<T>>,
     last: Option<T>,

@@ -121,10 +121,23 @@ fn a_name_resolves_again_after_a_failure_to_start_a_thread() {
 fn the_last_value_is_used_while_no_thread_can_be_started() {
     let latest = LastGood::default();
     for (has_threads, value, expected) in [(true, 1, 1), (false, 2, 1)] {
-        let fetch = async move { Ok(tokio::task::spawn_blocking(move || value).await?) };
+        let fetch = async move { Ok(spawn_blocking(move || value).await?) };
         assert_eq!(block_on(has_threads, latest.get(|| fetch.boxed())).unwrap(), expected);
     }
     assert_eq!(block_on(true, latest.get(|| ready(Ok(3)).boxed())).unwrap(), 3);
+}
+
+/// The fetch behaves like a blocking task that tokio has queued without starting a thread for it.
+#[test]
+fn a_fetch_that_is_waiting_for_a_thread_gets_one() {
+    let (started, mut starts) = futures::channel::mpsc::unbounded();
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.on_thread_start(move || started.unbounded_send(1).unwrap());
+    let runtime = builder.enable_time().start_paused(true).build().unwrap();
+    let latest = LastGood::default();
+    let fetch = || async move { Ok(starts.next().await) }.boxed();
+    let fetched = async { tokio::time::timeout(9 * FETCH_TIMEOUT, latest.get(fetch)).await };
+    assert_eq!(runtime.block_on(fetched).unwrap().unwrap(), Some(1));
 }
 
 #[tokio::test(start_paused = true)]
