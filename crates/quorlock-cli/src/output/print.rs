@@ -114,7 +114,7 @@ pub(crate) fn say(text: impl Display) {
         }
         LogFormat::Text => format!("quorlock: {}", escape_controls(&text)),
     };
-    let writer = IS_QUEUED.load(Ordering::Relaxed).then(|| WRITER.get_or_init(start_writer));
+    let writer = IS_QUEUED.load(Ordering::Relaxed).then(|| get_or_start(&WRITER, start_writer));
     match writer {
         Some(Some(writer)) => drop(writer.send(Queued::Line(line))),
         _ => write_message(&line),
@@ -128,8 +128,8 @@ fn write_message(line: &str) {
 
 /// Whether messages are written by another thread.
 static IS_QUEUED: AtomicBool = AtomicBool::new(false);
-/// The queue of that thread, which starts with the first message. It is `None` if that has failed.
-static WRITER: OnceLock<Option<Sender<Queued>>> = OnceLock::new();
+/// The queue of that thread, which starts with the first message.
+static WRITER: OnceLock<Sender<Queued>> = OnceLock::new();
 
 enum Queued {
     Line(String),
@@ -141,6 +141,15 @@ enum Queued {
 /// process that renews a lock needs this. It must wait for [`messages_written`] before it exits.
 pub(crate) fn queue_messages() {
     IS_QUEUED.store(true, Ordering::Relaxed);
+}
+
+/// Returns the `writer`, after starting it if necessary. If that fails, the next call tries again.
+fn get_or_start<T>(writer: &OnceLock<T>, start: impl FnOnce() -> Option<T>) -> Option<&T> {
+    if writer.get().is_none() {
+        // If another thread was faster, dropping the second writer stops it.
+        drop(writer.set(start()?));
+    }
+    writer.get()
 }
 
 fn start_writer() -> Option<Sender<Queued>> {
@@ -160,7 +169,7 @@ fn start_writer() -> Option<Sender<Queued>> {
 /// Returns a receiver that is closed once all earlier messages have been written.
 pub(crate) fn messages_written() -> oneshot::Receiver<()> {
     let (done, receiver) = oneshot::channel();
-    if let Some(Some(writer)) = WRITER.get() {
+    if let Some(writer) = WRITER.get() {
         drop(writer.send(Queued::Flush(done)));
     }
     receiver
@@ -187,6 +196,14 @@ pub(crate) fn is_stderr_watched() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_writer_is_started_again_only_after_a_failure() {
+        let writer = OnceLock::new();
+        assert_eq!(get_or_start(&writer, || None), None);
+        assert_eq!(get_or_start(&writer, || Some(1)), Some(&1));
+        assert_eq!(get_or_start(&writer, || panic!("the writer is running")), Some(&1));
+    }
 
     #[test]
     fn characters_that_could_control_a_terminal_are_escaped() {
