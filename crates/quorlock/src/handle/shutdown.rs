@@ -32,7 +32,8 @@ impl Redlock {
     ///
     /// A guard that is still alive afterwards stays valid and is still renewed. That is not an
     /// error, but `close` reports it with [`Event::HeldAfterClose`], and
-    /// [`held_locks`](Self::held_locks) lists it.
+    /// [`held_locks`](Self::held_locks) lists it. Call `close` again after dropping such a guard, to
+    /// wait for its release.
     ///
     /// # Errors
     ///
