@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 LIBRARY = Path("crates/quorlock/src")
+CLI = Path("crates/quorlock-cli/src")
 
 # Records whether each executable line of each file was executed.
 Coverage = dict[Path, dict[int, bool]]
@@ -23,17 +24,17 @@ def print_objects(build_json: Path) -> None:
 
 def first_test_line(path: Path) -> int:
     """Returns the line at which the unit tests of a source file start."""
-    if path.name in ("tests.rs", "scripted.rs") or "tests" in path.parts:
+    if path.name.endswith(("tests.rs", "scripted.rs")) or "tests" in path.parts:
         return 0
     text = path.read_text()
     tests = re.search(r"^#\[cfg\(test\)\]\nmod \w+ \{", text, re.MULTILINE)
     return text.count("\n", 0, tests.start() if tests else len(text)) + 1
 
 
-def rust_coverage(lcov: Path) -> Coverage:
+def rust_coverage(lcov: Path, sources: Path) -> Coverage:
     coverage: Coverage = {}
     for record in lcov.read_text().split("end_of_record"):
-        source = re.search(rf"^SF:.*({LIBRARY}/.*)$", record, re.MULTILINE)
+        source = re.search(rf"^SF:.*({sources}/.*)$", record, re.MULTILINE)
         if source:
             path = Path(source[1])
             end = first_test_line(path)
@@ -47,11 +48,11 @@ def is_lua_code(line: str) -> bool:
     return not re.fullmatch(r"\s*(--.*|end\)?|else|local function .*|local \w+(, \w+)*)?\s*", line)
 
 
-def lua_coverage(recorded: Path) -> Coverage:
+def lua_coverage(recorded: Path, sources: Path) -> Coverage:
     """Returns the coverage of each Lua file. A recorded script concatenates several files."""
     scripts = {path.stem: path.read_text(errors="replace") for path in recorded.glob("*.lua")}
     coverage: Coverage = {}
-    for path in LIBRARY.rglob("*.lua"):
+    for path in sources.rglob("*.lua"):
         text = path.read_text()
         offsets = {sha: script.count("\n", 0, script.index(text)) for sha, script in scripts.items() if text in script}
         coverage[path] = {
@@ -63,11 +64,16 @@ def lua_coverage(recorded: Path) -> Coverage:
 
 
 def summary(directory: Path, title: str) -> None:
-    languages = {"Rust": rust_coverage(directory / "lines.lcov"), "Lua": lua_coverage(directory / "lua")}
+    parts = {
+        "Rust in the library": rust_coverage(directory / "lines.lcov", LIBRARY),
+        "Lua in the library": lua_coverage(directory / "lua", LIBRARY),
+        "Rust in the CLI": rust_coverage(directory / "lines.lcov", CLI),
+        "Lua in the CLI": lua_coverage(directory / "lua", CLI),
+    }
     missed: list[str] = []
-    for language, coverage in languages.items():
+    for part, coverage in parts.items():
         lines = [executed for file in coverage.values() for executed in file.values()]
-        print(f"{title}: {sum(lines)} of {len(lines)} lines of {language} ({sum(lines) / len(lines):.1%})")
+        print(f"{title}: {sum(lines)} of {len(lines)} lines of {part} ({sum(lines) / len(lines):.1%})")
         for path, file in sorted(coverage.items()):
             text = path.read_text().splitlines()
             missed += [f"{path}:{number}: {text[number - 1].strip()}\n" for number in file if not file[number]]

@@ -11,6 +11,8 @@ use nix::unistd::Pid;
 use quorlock_testkit::{Backend, Cluster};
 use tempfile::TempDir;
 
+use crate::environment::cli;
+
 /// The default value of `max_ttl`.
 const MAX_TTL: Duration = Duration::from_secs(60);
 
@@ -57,8 +59,8 @@ impl Host {
 
 /// Returns a command that runs the CLI without any settings in its environment.
 fn program(directory: &TempDir) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quorlock"));
-    command.env_clear().env("HOME", directory.path()).current_dir(directory.path());
+    let mut command = cli();
+    command.env("HOME", directory.path()).current_dir(directory.path());
     command
 }
 
