@@ -69,8 +69,8 @@ fn nested_runs_are_detected_when_proc_hides_processes() {
         "$QUORLOCK" hold hidden; echo $?
         env -i "$QUORLOCK" run hidden -- true; echo $?
         "$QUORLOCK" run hidden-2 -- env -i "$QUORLOCK" run hidden -- true; echo $?
-        dir=$(mktemp -d) && install -m 111 /bin/sh $dir/sh
-        $dir/sh -c '"$QUORLOCK" run hidden -- true; echo $?'; rm -rf $dir"#;
+        dir=$(mktemp -d) && install -m 111 /bin/sh "$dir/sh"
+        "$dir/sh" -c '"$QUORLOCK" run hidden -- true; echo $?'; rm -rf "$dir""#;
     let Some(output) = with_hidepid("2", "hidden", script) else { return };
     let message = "quorlock: cannot lock `hidden`: an enclosing `quorlock run` already holds it\n";
     assert_eq!(output, "123\n".repeat(5) + &message.repeat(5));
