@@ -13,6 +13,7 @@ mod membership;
 mod nodes;
 mod one_shot;
 mod output;
+mod scan_keys;
 mod text_file;
 #[cfg(unix)]
 mod unix;

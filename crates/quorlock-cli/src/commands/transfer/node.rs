@@ -8,6 +8,7 @@ use quorlock::{NodeError, NodeErrorKind};
 use super::record::split_key;
 use super::report::Omissions;
 use crate::failure::is_denied;
+use crate::scan_keys::scan_keys;
 
 pub(super) struct Node<'a> {
     pub(super) store: RecordStore,
@@ -34,8 +35,10 @@ impl<'a> Node<'a> {
     pub(super) async fn identity(&self) -> Result<Identity, NodeError> {
         let script = include_str!("lua/identity.lua");
         // No record has an empty name, but the documented ACL permissions cover this key.
-        let absent = format!("{COMPLETION_RECORD_PREFIX}{}", self.prefix).into_bytes();
-        let reply = self.store.run_script(script, &[&self.membership_key(), &absent], &[]).await?;
+        let absent = format!("{COMPLETION_RECORD_PREFIX}{}", self.prefix);
+        let keys = scan_keys(self.prefix, &absent);
+        let keys: Vec<_> = keys.iter().map(String::as_bytes).collect();
+        let reply = self.store.run_script(script, &keys, &[]).await?;
         let [process, since] = reply.try_into().map_err(|_| self.unexpected_reply())?;
         Ok(Identity { process, intact_since: number(&since) })
     }

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::listings::{code, listing};
 use super::production::{Client, EarlierRun};
-use super::server::{APP_KEYS, Server, text};
+use super::server::{APP_KEYS, Server, quorlock, text, wait_until};
 
 #[test]
 fn a_backup_restores_the_records_of_a_server_that_has_lost_its_data() {
@@ -28,6 +28,30 @@ fn a_backup_restores_the_records_of_a_server_that_has_lost_its_data() {
     client.run(&step(1));
 
     earlier.assert_survives_restart(&client, &mut servers);
+}
+
+#[test]
+fn a_backup_without_a_prefix_restores_the_jobs_of_a_cluster_with_one_shard() {
+    let Some(server) = Server::cluster_member("") else { return };
+    server.take_all_slots();
+    wait_until("the cluster is up", || server.query::<()>(&["GET", "a"]).is_ok());
+    let url = server.url() + "?quarantine=off";
+    let run = |prefix: &str, args: &[&str]| {
+        let mut command = quorlock(&url, args);
+        command.env("QUORLOCK_PREFIX", prefix).env("QUORLOCK_TIME_LIMIT", "10s");
+        let output = command.current_dir(server.path()).output().unwrap();
+        assert!(output.status.success(), "{args:?}: {}", text(&output));
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let job = ["run", "--once", "1", "job", "--", "echo", "ran"];
+    assert_eq!(run("{locks}:", &job), "ran\n");
+
+    run("", &["export", "backup"]);
+    server.run(&["FLUSHALL"]);
+    run("", &["import", "backup"]);
+
+    assert_eq!(run("{locks}:", &job), "");
+    run("", &["locks"]);
 }
 
 #[test]

@@ -98,9 +98,7 @@ fn members_of_a_cluster_are_left_alone() {
     let config = "maxmemory 100mb\nmaxmemory-policy allkeys-lru";
     let Some(primary) = Server::cluster_member(config) else { return };
     let replica = Server::cluster_member(config).unwrap();
-    let slots: Vec<_> = (0..16384).map(|slot| slot.to_string()).collect();
-    let add = ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str));
-    primary.run(&add.collect::<Vec<_>>());
+    primary.take_all_slots();
     replica.run(&["CLUSTER", "MEET", "127.0.0.1", &primary.port.to_string()]);
     let id: String = primary.query(&["CLUSTER", "MYID"]).unwrap();
     wait_until("the members know each other", || {

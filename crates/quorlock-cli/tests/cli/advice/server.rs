@@ -102,6 +102,13 @@ impl Server {
         Self::start(&format!("cluster-enabled yes\n{}\n{config}", cluster_bus_setting(&version)))
     }
 
+    /// Makes this member the only shard of its cluster.
+    pub(crate) fn take_all_slots(&self) {
+        let slots: Vec<_> = (0..16384).map(|slot| slot.to_string()).collect();
+        let add = ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str));
+        self.run(&add.collect::<Vec<_>>());
+    }
+
     /// Starts the process, and returns `true` if it becomes ready to accept connections.
     fn launch(&mut self) -> bool {
         self.launch_with(&[&self.config_file()])
