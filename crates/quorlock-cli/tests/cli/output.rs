@@ -344,14 +344,16 @@ fn a_json_log_line_has_the_message_and_its_time() {
 }
 
 #[test]
-fn no_color_removes_the_colors_on_a_terminal() {
+fn a_terminal_gets_colors_unless_it_is_dumb_or_no_color_is_set() {
     let nodes = Nodes::with(1, "");
     quorlock(&nodes, "run job -- false").output().unwrap();
     for (subcommand, last_line) in [("jobs", "job "), ("doctor", "Settings: ")] {
-        for (no_color, is_colored) in [("", true), ("1", false)] {
+        for (term, no_color, is_colored) in
+            [("xterm", "", true), ("xterm", "1", false), ("dumb", "", false)]
+        {
             let terminal = nix::pty::openpty(None, None).unwrap();
             let mut command = quorlock(&nodes, subcommand);
-            command.env("TERM", "xterm").env("NO_COLOR", no_color).stderr(Stdio::null());
+            command.env("TERM", term).env("NO_COLOR", no_color).stderr(Stdio::null());
             let mut child = command.stdout(terminal.slave).spawn().unwrap();
             drop(command);
             // Other tests' processes may inherit the terminal, so do not wait for it to close.
@@ -361,7 +363,7 @@ fn no_color_removes_the_colors_on_a_terminal() {
                 assert_ne!(screen.read_line(&mut shown).unwrap(), 0, "{shown}");
             }
             child.wait().unwrap();
-            assert_eq!(shown.contains('\x1b'), is_colored, "NO_COLOR={no_color}: {shown}");
+            assert_eq!(shown.contains('\x1b'), is_colored, "{term}, NO_COLOR={no_color}: {shown}");
         }
     }
 }

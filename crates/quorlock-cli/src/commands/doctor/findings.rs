@@ -2,9 +2,10 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::io::{IsTerminal, Result, Write, stdout};
+use std::io::{Result, Write, stdout};
 use std::mem::take;
 
+use anstream::{AutoStream, ColorChoice};
 use clap::builder::styling::{AnsiColor, Style};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -110,11 +111,11 @@ const MARGIN: &str = "  ";
 ///
 /// Fails if writing to standard output fails.
 pub(crate) fn show_text(facts: &Facts, findings: &[Finding], sources: &Sources) -> Result<()> {
-    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let use_color = stdout().is_terminal() && !no_color;
+    let mut out = AutoStream::auto(stdout());
+    let use_color = out.current_choice() != ColorChoice::Never;
     let settings = wrap(&escape_controls(&settings(sources)), "").join("\n");
     let report = report(facts, findings, use_color);
-    stdout().write_all(format!("{report}{settings}\n").as_bytes())
+    out.write_all(format!("{report}{settings}\n").as_bytes())
 }
 
 /// The name and source of each setting that is defined.
