@@ -1,7 +1,7 @@
 //! Follows the advice that a client gets if its settings differ from the membership records.
 
 use super::moves::cli;
-use super::server::{Server, finding, report, text};
+use super::server::{Server, finding, quorlock, report, text};
 
 const RECORD: &str = "quorlock:marker:";
 
@@ -87,4 +87,31 @@ fn checking_one_of_three_servers_is_reported_and_can_be_undone_on_that_server() 
     assert!(!output(&a.url(), "status").contains(procedure), "the record is no longer new");
     a.run(&["DEL", RECORD]);
     assert_eq!(mismatch(), None);
+}
+
+#[test]
+fn doctor_advises_correcting_a_record_only_if_it_has_other_settings() {
+    let [Some(a), Some(b), Some(c)] = [""; 3].map(Server::start) else { return };
+    let all = [&a, &b, &c].map(|server| server.url() + "?quarantine=off").join(",");
+    let mut names = [&a, &b, &c].map(name);
+    names.sort();
+    let names = names.join(",");
+    for server in [&b, &c] {
+        server.run(&["SET", RECORD, &format!("1 a:b 1 60000 {names}")]);
+    }
+    for (record, severity, is_mistake) in [
+        (format!("1 a:b 1 90000 {names}"), "warning", true),
+        ("1 a:b 1 60000 x,y,z".to_owned(), "error", true),
+        ("1 a:b 1 90000 x,y,z".to_owned(), "error", true),
+        (format!("2 a:b 1 60000 {names} 7"), "error", false),
+        ("retired".to_owned(), "error", false),
+        ("9 from a later version".to_owned(), "error", false),
+    ] {
+        a.run(&["SET", RECORD, &record]);
+        let report = report(quorlock(&all, &[]).env("QUORLOCK_TIME_LIMIT", "10s"));
+        let mismatch = finding(&report, "mismatch").expect(&record);
+        assert_eq!(mismatch["weight"], severity, "{record}: {report}");
+        let fix = mismatch["fix"].as_str().unwrap();
+        assert_eq!(fix.starts_with("most nodes agree"), is_mistake, "{record}: {fix}");
+    }
 }
