@@ -21,7 +21,7 @@ fn at_most_two_of_five_hosts_run_at_the_same_time() {
     let nodes = Nodes::shared();
     let directory = tempfile::tempdir().unwrap();
     // Each job has a directory while it runs, and exits when it can read a line from the pipe.
-    let script = "mkdir $QUORLOCK_NAME || exit 9; read _; rmdir $QUORLOCK_NAME";
+    let script = r#"mkdir "$QUORLOCK_NAME" || exit 9; read _; rmdir "$QUORLOCK_NAME""#;
     let (reader, mut writer) = pipe().unwrap();
     let start = |_| {
         let mut command = nodes.script("--at-most 2 import", script);
