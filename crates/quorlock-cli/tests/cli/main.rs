@@ -6,6 +6,8 @@
 
 mod advice;
 mod commands;
+#[cfg(target_os = "linux")]
+mod confirmation;
 mod doctor;
 mod environment;
 #[cfg(target_os = "linux")]

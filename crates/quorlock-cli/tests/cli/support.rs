@@ -198,6 +198,11 @@ impl Nodes {
         self.runtime.block_on(self.cluster.node(index).crash()).unwrap();
     }
 
+    /// Restarts the node with the given index, without its data.
+    pub(crate) fn bounce(&self, index: usize) {
+        self.runtime.block_on(self.cluster.node(index).bounce()).unwrap();
+    }
+
     /// Sets the clocks of the embedded nodes with the given indices ten minutes ahead.
     pub(crate) fn advance_clocks(&self, indices: std::ops::Range<usize>) {
         let _runtime = self.runtime.enter();
