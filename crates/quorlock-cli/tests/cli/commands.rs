@@ -116,6 +116,27 @@ async fn a_lease_file_is_private_and_is_deleted_on_release() {
 }
 
 #[tokio::test]
+async fn hold_does_not_overwrite_the_lease_of_a_held_lock() {
+    let host = Host::ready().await;
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
+    let path = host.directory.path().join("a.lease");
+    let lease = std::fs::read_to_string(&path).unwrap();
+    let (code, _, err) = host.run(&["hold", "--lease", "a.lease", "b"]).await;
+    assert_eq!(code, 125, "{err}");
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), lease);
+    assert_eq!(host.run(&["hold", "--no-wait", "b"]).await.0, 0);
+}
+
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn hold_releases_a_lock_whose_lease_cannot_be_saved() {
+    let host = Host::ready().await;
+    let (code, _, err) = host.run(&["hold", "--lease", "/dev/full", "a"]).await;
+    assert!(code == 125 && err.contains("No space left"), "{err}");
+    assert_eq!(host.run(&["hold", "--wait", "10s", "a"]).await.0, 0);
+}
+
+#[tokio::test]
 async fn hold_exits_with_75_if_the_lock_is_held() {
     let host = Host::ready().await;
     let (_, lease, _) = host.run(&["hold", "a"]).await;
