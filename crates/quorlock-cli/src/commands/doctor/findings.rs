@@ -145,7 +145,8 @@ fn report(facts: &Facts, findings: &[Finding], use_color: bool) -> String {
 /// The reminder that follows the findings if any fix changes a setting or an ACL user.
 const PERSISTENCE_REMINDER: &str = "Changes made with CONFIG SET or ACL SETUSER are lost when the \
      server restarts, unless you save them with CONFIG REWRITE or ACL SAVE. On a managed service, \
-     make them in the provider's console instead.";
+     make them in the provider's console instead. Before you run CONFIG REWRITE, read \
+     \"When not to run `CONFIG REWRITE`\" in docs/servers.md.";
 /// The reminder for servers without `CONFIG`.
 const ACL_REMINDER: &str = "Changes made with ACL SETUSER are lost when the server restarts, unless \
      you save them with ACL SAVE. On a managed service, make them in the provider's console instead.";
@@ -344,7 +345,8 @@ error: b (at /b/0) may evict locks (lru)
 
 Changes made with CONFIG SET or ACL SETUSER are lost when the server restarts,
 unless you save them with CONFIG REWRITE or ACL SAVE. On a managed service, make
-them in the provider's console instead.
+them in the provider's console instead. Before you run CONFIG REWRITE, read
+\"When not to run `CONFIG REWRITE`\" in docs/servers.md.
 
 All 3 nodes can grant locks.
 ";
