@@ -1,6 +1,5 @@
 //! The exit codes of `run` and the messages that accompany them.
 
-use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -21,30 +20,6 @@ fn run_exits_with_the_commands_status_and_leaves_no_key() {
         assert_eq!((got, printed.as_str()), (Some(code), "ran\n"));
     }
     until("the keys are deleted", || (nodes.keys("own-code") == 0).then_some(()));
-}
-
-#[test]
-fn run_dies_from_the_same_signal_as_the_command() {
-    let nodes = Nodes::shared();
-    // Avoid signals that `nohup` or a shell script may have set to be ignored. Signal 40 is a
-    // real-time signal, which `run` cannot raise, so it exits with status 128 + 40.
-    for (signal, code) in [(15, None), (9, None), (14, None), (40, Some(168))] {
-        let status = nodes.script("killed", &format!("kill -{signal} $$")).status().unwrap();
-        let expected = (code, code.is_none().then_some(signal));
-        assert_eq!((status.code(), status.signal()), expected);
-    }
-}
-
-#[test]
-fn a_failed_exec_exits_with_126_or_127_like_a_shell() {
-    let nodes = Nodes::shared();
-    for (program, code) in
-        [("/no/such/program", 127), ("no-such-program", 127), ("/etc/passwd", 126)]
-    {
-        let (got, printed) = exit_code_and_output(&mut nodes.run(["start", "--", program]));
-        assert_eq!(got, Some(code), "{printed}");
-        assert!(printed.starts_with(&format!("quorlock: {program}: ")), "{printed}");
-    }
 }
 
 #[test]

@@ -44,7 +44,7 @@ pub(crate) fn hourly_entry(hours: i64) -> String {
 }
 
 #[test]
-fn each_way_to_end_is_recorded() {
+fn the_list_of_jobs_shows_how_each_one_has_ended() {
     let nodes = Nodes::shared();
     for (name, command, status) in [
         ("ends-well", "-- true", "succeeded"),
@@ -59,14 +59,6 @@ fn each_way_to_end_is_recorded() {
         assert!(row.starts_with(&format!("{name} - {status} ")), "{row}");
     }
     assert_eq!(outcomes(nodes, "ends-twice-too"), ["succeeded"]);
-    nodes.script("ends-killed", "kill -9 $$").output().unwrap();
-    assert_eq!(json_lines(nodes, "history --json ends-killed")[0]["signal"], 9);
-    let mut lost =
-        Started::new(nodes.script("--ttl 3s ends-lost", "echo; sleep 30").stderr(Stdio::null()));
-    lost.line();
-    nodes.send_to_first(5, &["SET", "ends-lost", "other", "PX", "9000"]);
-    assert_eq!(lost.wait().code(), Some(124));
-    assert_eq!(outcomes(nodes, "ends-lost"), ["lock_lost"]);
 }
 
 #[test]

@@ -5,7 +5,7 @@
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -175,29 +175,6 @@ fn killing_the_launcher_terminates_all_processes_and_releases_the_lock() {
     assert_eq!(run.line(), "TERM");
     until("all processes have exited", || (!sleep.is_running()).then_some(()));
     until("the lock is released", || (nodes.keys("launcher") == 0).then_some(()));
-}
-
-#[test]
-fn a_terminated_command_keeps_a_hold_at_least_lock_for_only_three_seconds() {
-    let nodes = Nodes::shared();
-    // `--max-hold` expires before or after the three seconds, or the launcher is killed instead.
-    for (name, max_hold) in
-        [("capped-early", "--max-hold 1s"), ("capped-late", "--max-hold 4s"), ("capped-killed", "")]
-    {
-        let start = Instant::now();
-        let options = format!("{name} --hold-at-least 50s {max_hold}");
-        let mut run = nodes.script(options.trim_end(), "echo begun; sleep 300");
-        let mut run = Started::new(run.stderr(Stdio::null()));
-        assert_eq!(run.line(), "begun", "{name}");
-        if max_hold.is_empty() {
-            run.process().signal(Signal::KILL);
-        } else {
-            assert_eq!(run.wait().code(), Some(124), "{name}");
-        }
-        let retry = nodes.script(&format!("--wait 20s {name}"), "true").status().unwrap();
-        assert_eq!(retry.code(), Some(0), "{name}");
-        assert!(start.elapsed() >= Duration::from_secs(3), "{name}: {:?}", start.elapsed());
-    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ mod cron;
 mod crontab_lines;
 mod due;
 mod emptied_output;
+mod endings;
 mod exit_codes;
 mod groups;
 mod history;
