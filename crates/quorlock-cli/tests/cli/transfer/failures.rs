@@ -2,8 +2,10 @@
 
 use std::fs;
 use std::io::{Read, Write};
+use std::path::Path;
 use std::process::Stdio;
 
+use quorlock_testkit::command_proxy::{Action, CommandProxy};
 use quorlock_testkit::group::{self, Failover, Group};
 use quorlock_testkit::{Backend, Cluster, skip};
 use tokio::runtime::Runtime;
@@ -170,6 +172,29 @@ fn a_flush_during_an_import_is_a_failure_of_the_node() {
 }
 
 #[test]
+fn an_empty_reply_to_any_script_is_a_failure_of_the_node() {
+    let mut site = Site::new(1);
+    site.import(VERSION_1, 0);
+    let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/commands/transfer/lua");
+    for (script, command) in [
+        ("identity.lua", "quorlock export backup"),
+        ("scan.lua", "quorlock export backup"),
+        ("read_strings.lua", "quorlock export backup"),
+        ("read_set.lua", "quorlock export backup"),
+        ("merge_strings.lua", "quorlock import input"),
+        ("merge_set.lua", "quorlock import input"),
+    ] {
+        println!("script: {script}");
+        let source = fs::read_to_string(scripts.join(script)).unwrap();
+        let is_script = move |words: &[String]| words.iter().any(|word| word.ends_with(&source));
+        let rule = Action::Reply(b"*0\r\n".to_vec()).when(is_script);
+        let proxy = CommandProxy::start(site.nodes.first_address(), rule);
+        site.urls = format!("redis://{}", proxy.addr());
+        assert_keeps_backup(&site, command, 69);
+    }
+}
+
+#[test]
 fn a_damaged_key_is_named_and_does_not_stop_the_other_records() {
     let site = Site::new(1);
     let good = string("quorlock:done:lock:good 1", "1");
@@ -188,6 +213,20 @@ fn a_damaged_key_is_named_and_does_not_stop_the_other_records() {
         assert!(site.run("quorlock export backup", 0).contains(key), "{key}");
         assert_eq!(site.run("quorlock import backup", 0), "");
     }
+}
+
+#[test]
+fn a_damaged_entry_of_a_history_is_named_and_left_out_of_a_backup() {
+    let site = Site::new(1);
+    site.run("quorlock run job -- true", 0);
+    let key = "quorlock:history:lock:job";
+    let is_finished = |entries: &Vec<String>| entries.concat().contains("\tend=");
+    let entries = until("the end is recorded", || Some(site.members(key)).filter(is_finished));
+    site.nodes.query(&["ZADD", key, "1", "junk"]);
+    assert!(site.run("quorlock export backup", 0).contains(key));
+    site.nodes.flush();
+    site.run("quorlock import backup", 0);
+    assert_eq!(site.members(key), entries);
 }
 
 #[test]
