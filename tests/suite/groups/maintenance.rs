@@ -1,6 +1,6 @@
 //! Tests that the temporary states and the unusual addresses of a group cost no locks.
 
-use quorlock::{Error, NodeStatus};
+use quorlock::{Error, NodeErrorKind, NodeStatus};
 use tokio::time::{Instant, sleep};
 
 use super::scripted::{IDLE, PAUSE, RECORD, TTL, World, ready};
@@ -38,6 +38,19 @@ async fn a_seed_that_was_just_reset_or_has_not_joined_yet_is_waited_for() {
         };
         let (guard, ()) = tokio::join!(redlock.lock("a").wait_for(2 * MINUTE), discovery);
         assert!(guard.is_ok(), "{guard:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_new_registration_of_the_group_is_a_temporary_failure() {
+    let world = World::new(3);
+    let redlock = world.ready().await;
+    for round in 0..2 {
+        sleep(IDLE).await;
+        world.change(0..3, |it| it.sends = Some("-ERR No such master with that name\r\n".into()));
+        assert_eq!(refusal(&redlock).await.0, NodeErrorKind::Unconfirmed, "round {round}");
+        world.change(0..3, |it| it.sends = None);
+        redlock.lock("b").wait_for(MINUTE).run(async {}).await.unwrap();
     }
 }
 
