@@ -137,6 +137,23 @@ async fn hold_releases_a_lock_whose_lease_cannot_be_saved() {
 }
 
 #[tokio::test]
+async fn release_waits_for_a_lease_file_that_another_command_is_rewriting() {
+    let host = Host::ready().await;
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
+    let path = host.directory.path().join("a.lease");
+    let lease = std::fs::read_to_string(&path).unwrap();
+    let file = std::fs::File::create(&path).unwrap();
+    file.lock().unwrap();
+    let writer = std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_millis(500));
+        std::fs::write(path, lease).unwrap();
+        file.unlock().unwrap();
+    });
+    assert_eq!(host.run(&["release", "--lease", "a.lease"]).await, success(""));
+    writer.join().unwrap();
+}
+
+#[tokio::test]
 async fn hold_exits_with_75_if_the_lock_is_held() {
     let host = Host::ready().await;
     let (_, lease, _) = host.run(&["hold", "a"]).await;
