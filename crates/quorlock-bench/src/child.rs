@@ -7,7 +7,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::Outcome;
-use crate::load::Job;
+use crate::load::{Job, Load};
 use crate::options::CHILD_ARG;
 use crate::stage::{FAILED, NOTED, RESULT};
 use crate::stats::Figures;
@@ -24,7 +24,12 @@ pub(crate) struct ChildProcess {
 
 impl ChildProcess {
     pub(crate) fn start(program: &Path, job: &Job) -> Outcome<Self> {
-        let mut child = Command::new(program)
+        let mut command = Command::new(program);
+        if matches!(job.load, Load::Arrivals { .. }) {
+            // Whether the rate overloads the client must not depend on the host's number of cores.
+            command.env("TOKIO_WORKER_THREADS", "1");
+        }
+        let mut child = command
             .args([CHILD_ARG, &serde_json::to_string(job)?])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

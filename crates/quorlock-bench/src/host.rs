@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::child::{ChildProcess, Measured};
 use crate::contender::{Name, Settings};
-use crate::load::{Job, Load, ideal};
+use crate::load::{Job, Load, OUTAGE, ideal};
 use crate::rivals::{Rival, RivalServers};
 use crate::servers::{ServerStats, commandstats};
 use crate::stage::{DONE, READY, one_line};
@@ -72,8 +72,11 @@ async fn measure_on_redis(case: &Case, program: &Path, contender: Name) -> Measu
     let before = ServerStats::at(&nodes).await?;
     inject(case.fault, &cluster).await?;
     child.resume().await?;
-    let (network_figures, recovery) =
-        tokio::try_join!(until_done(&mut child, case), restart_node(case, &cluster))?;
+    let (network_figures, recovery, ()) = tokio::try_join!(
+        until_done(&mut child, case),
+        restart_node(case, &cluster),
+        end_stall(case.fault, &cluster)
+    )?;
     sleep(DRAIN_TIME).await;
     let after = ServerStats::at(&nodes).await?;
     child.resume().await?;
@@ -164,7 +167,7 @@ async fn start(case: &Case) -> Outcome<Cluster> {
 fn faulty_nodes(fault: Fault) -> usize {
     match fault {
         Fault::None => 0,
-        Fault::Frozen(count) | Fault::Dead(count) => count,
+        Fault::Frozen(count) | Fault::Stalled(count) | Fault::Dead(count) => count,
         Fault::Restarted => 1,
     }
 }
@@ -176,9 +179,20 @@ fn healthy_nodes<'a>(case: &Case, cluster: &'a Cluster) -> Vec<&'a Node> {
 async fn inject(fault: Fault, cluster: &Cluster) -> Outcome {
     for node in cluster.nodes().iter().skip(cluster.len() - faulty_nodes(fault)) {
         match fault {
-            Fault::Frozen(_) => node.pause().await?,
+            Fault::Frozen(_) | Fault::Stalled(_) => node.pause().await?,
             Fault::Dead(_) => node.crash().await?,
             Fault::None | Fault::Restarted => {}
+        }
+    }
+    Ok(())
+}
+
+/// Resumes the stalled nodes at the end of the outage, if the case has any.
+async fn end_stall(fault: Fault, cluster: &Cluster) -> Outcome {
+    if let Fault::Stalled(count) = fault {
+        sleep(OUTAGE).await;
+        for node in cluster.nodes().iter().skip(cluster.len() - count) {
+            node.resume().await?;
         }
     }
     Ok(())
@@ -234,7 +248,8 @@ async fn restart_node(case: &Case, cluster: &Cluster) -> Outcome<Recovery> {
 
 /// Adds the figures that are computed from other figures.
 fn derive(figures: &mut Figures, case: &Case) {
-    let window = case.window.as_secs_f64();
+    // A load that can finish early reports how long it has run.
+    let window = figures.get("window_s").copied().unwrap_or(case.window.as_secs_f64());
     for (name, total) in [
         ("client_cpu_share", "client_cpu_s"),
         ("server_cpu_share", "server_cpu_s"),
@@ -265,6 +280,10 @@ fn derive(figures: &mut Figures, case: &Case) {
     // has no infinity.
     if let (Some(&most), Some(&fewest)) = (figures.get("luckiest"), figures.get("unluckiest")) {
         note(figures, "most_to_fewest", most / fewest);
+    }
+    // A round without a recovery must count toward the median too.
+    if matches!(case.load, Load::Arrivals { .. }) && !figures.contains_key("recovery_s") {
+        note(figures, "recovery_s", f64::INFINITY);
     }
 }
 

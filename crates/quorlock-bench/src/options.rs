@@ -38,6 +38,10 @@ Method:
   or 20 ms, or of 100 ms for a slow node. It compares each case with an ideal lock that hands over
   in two measured round trips.
 
+  The `outage` workload starts 5,000 calls per second on one worker thread, and freezes a majority of
+  one or three nodes for the first 8 seconds. The libraries keep their default retry delays, and `raw`
+  retries after 50 to 150 ms. A contender that does not recover has `inf` as its time.
+
 Set QUORLOCK_BACKEND=processes to measure real servers on this host. Output files are written after
 every round, so an interrupted run still leaves results. See docs/alternatives.md for current results.";
 

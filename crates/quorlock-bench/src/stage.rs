@@ -104,10 +104,20 @@ pub(crate) fn cpu() -> Outcome<Duration> {
 
 /// Returns the resident set size of this process.
 pub(crate) fn resident_bytes() -> Outcome<u64> {
+    status_bytes("VmRSS")
+}
+
+/// Returns the largest resident set size that this process has had.
+pub(crate) fn peak_resident_bytes() -> Outcome<u64> {
+    status_bytes("VmHWM")
+}
+
+fn status_bytes(field: &str) -> Outcome<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
     let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB"));
-    Ok(kilobytes.ok_or("/proc/self/status has no VmRSS line")?.parse::<u64>()? * 1024)
+    let kilobytes = kilobytes.ok_or_else(|| format!("/proc/self/status has no {field} line"))?;
+    Ok(kilobytes.parse::<u64>()? * 1024)
 }
 
 /// Raises the open file limit to its maximum, because a hundred clients with separate connections

@@ -61,6 +61,7 @@ pub(crate) struct Raw {
     connections: Vec<MultiplexedConnection>,
     ttl: u64,
     hash: String,
+    default_retry: bool,
 }
 
 /// A reply, and the sequence number of the operation that it belongs to.
@@ -85,7 +86,8 @@ impl Contender for Raw {
             hash = Script::new(RELEASE).load_async(&mut connection).await?;
             connections.push(connection);
         }
-        Ok(Self { connections, ttl: u64::try_from(settings.ttl.as_millis())?, hash })
+        let ttl = u64::try_from(settings.ttl.as_millis())?;
+        Ok(Self { connections, ttl, hash, default_retry: settings.default_retry })
     }
 
     fn client(&self) -> RawClient {
@@ -136,7 +138,7 @@ impl Client for RawClient {
                 return Ok(());
             }
             self.delete_keys(&name, &lock_value).await;
-            pause().await;
+            pause(self.raw.default_retry).await;
         }
     }
 

@@ -120,7 +120,7 @@ impl Client for DistributedClient {
                 self.held = Some(handle);
                 return Ok(());
             }
-            pause().await;
+            pause(false).await;
         }
     }
 
@@ -136,7 +136,7 @@ impl Client for DistributedClient {
 /// over once they are used up.
 const TRIES: u32 = 3;
 
-/// rslock, configured with the same maximum retry delay as the other contenders.
+/// rslock, with its built-in retries.
 #[derive(Clone)]
 pub(crate) struct Rslock {
     manager: LockManager,
@@ -153,7 +153,9 @@ impl Contender for Rslock {
 
     async fn connect(settings: &Settings) -> Outcome<Self> {
         let mut manager = LockManager::new(settings.urls.clone());
-        manager.set_retry(TRIES, MAX_RETRY_DELAY);
+        if !settings.default_retry {
+            manager.set_retry(TRIES, MAX_RETRY_DELAY);
+        }
         Ok(Self { manager, ttl: settings.ttl })
     }
 

@@ -9,6 +9,7 @@ pub(crate) mod libraries;
 pub(crate) mod postgres;
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -19,6 +20,9 @@ use crate::Outcome;
 /// The range of the random delay between two attempts to acquire a lock.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The range that a handwritten lock would typically use in production.
+const TYPICAL_RETRY_DELAYS: RangeInclusive<Duration> =
+    Duration::from_millis(50)..=Duration::from_millis(150);
 
 /// The name of a contender, as it appears on the command line and in reports.
 #[derive(
@@ -110,8 +114,8 @@ pub(crate) struct Settings {
     pub(crate) max_ttl: Duration,
     /// Whether a server fails during the measurement. Only etcd uses this, to retry requests.
     pub(crate) has_fault: bool,
-    /// Whether quorlock keeps its default retry delays. Otherwise, it uses the same ones as the
-    /// contenders that poll, so that the delays do not decide the comparison.
+    /// Whether quorlock, rslock and `raw` use the retry delays that they would have in production.
+    /// Otherwise, all contenders use the same ones, so that the delays do not decide the comparison.
     pub(crate) default_retry: bool,
 }
 
@@ -162,10 +166,12 @@ pub(crate) trait Client: Send + 'static {
 }
 
 /// Sleeps for a random retry delay. This is for contenders that do not wait for a lock themselves.
-pub(crate) async fn pause() {
+pub(crate) async fn pause(default_retry: bool) {
+    let delays =
+        if default_retry { TYPICAL_RETRY_DELAYS } else { MIN_RETRY_DELAY..=MAX_RETRY_DELAY };
     // The generator is thread-local, so it must be dropped before the task can move to another
     // thread.
-    let delay = rand::rng().random_range(MIN_RETRY_DELAY..=MAX_RETRY_DELAY);
+    let delay = rand::rng().random_range(delays);
     tokio::time::sleep(delay).await;
 }
 

@@ -103,6 +103,8 @@ pub(crate) fn label(figure: &str) -> String {
         "server_cpu_share" => "server cores",
         "bytes_per_lock" => "bytes/lock",
         "acquire_to_echo" => "acquire/echo",
+        "recovery_s" => "backlog gone after, s",
+        "peak_memory_mb" => "peak memory, MB",
         "votes_late_s" => "vote delay, s",
         "asked_again_s" => "reused after, s",
         other => return unit(other),

@@ -10,7 +10,7 @@ use clap::value_parser;
 use quorlock_testkit::group::Topology;
 
 use crate::contender::Name;
-use crate::load::{Competition, Load, LockKind};
+use crate::load::{Competition, Load, LockKind, OUTAGE};
 
 /// The customary size of a Redlock deployment.
 const NODES: usize = 5;
@@ -62,6 +62,8 @@ pub(crate) struct Contention {
 pub(crate) enum Fault {
     None,
     Frozen(usize),
+    /// This many nodes are frozen, and resume after [`OUTAGE`].
+    Stalled(usize),
     Dead(usize),
     /// One node crashes during the measurement, and restarts without its data shortly afterwards.
     Restarted,
@@ -83,7 +85,7 @@ pub(crate) struct Case {
     /// The node that is [much further away](crate::network::SLOW_ROUND_TRIP) than the others, from
     /// the start of the warm-up.
     pub(crate) slow_node: Option<usize>,
-    /// Whether quorlock keeps its default retry delays, because no other contender polls.
+    /// See [`Settings::default_retry`](crate::contender::Settings::default_retry).
     pub(crate) default_retry: bool,
     pub(crate) ttl: Duration,
     pub(crate) max_ttl: Duration,
@@ -149,6 +151,7 @@ impl Case {
             Load::Contended(competition) => competition.clients,
             Load::Paced { handles } => handles,
             Load::Waiting { names, .. } => 2 * names,
+            Load::Arrivals { per_second } => per_second as usize * OUTAGE.as_secs() as usize,
             Load::Held { .. } => 1,
         }
     }
@@ -158,6 +161,7 @@ impl Case {
         match self.load {
             Load::Cycles { resources, .. } => resources,
             Load::Single { .. }
+            | Load::Arrivals { .. }
             | Load::Contended(_)
             | Load::Held { .. }
             | Load::Paced { .. }
@@ -178,11 +182,12 @@ const ONE: Load = Load::Cycles { tasks: 1, resources: 1 };
 pub(crate) fn all(scale: Scale, contention: &Contention) -> Vec<Case> {
     let contended = |scale| contended(scale, contention);
     let network = |scale| network::cases(scale, contention);
-    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 12] = [
+    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 13] = [
         &latency,
         &throughput,
         &single,
         &faults,
+        &outage,
         &fenced,
         &contended,
         &many,
@@ -280,6 +285,21 @@ fn faults(scale: Scale) -> Vec<Case> {
         case("2 dead", Fault::Dead(2)),
         restarted,
     ]
+}
+
+/// Measures how a service with steady arrivals recovers after a majority of its nodes was frozen.
+fn outage(scale: Scale) -> Vec<Case> {
+    let case = |nodes: usize| Case {
+        // The first two figures are plotted, which rules out a time that can be infinite.
+        shown: &["failures", "peak_memory_mb", "recovery_s", "calls", "unfinished"],
+        nodes,
+        fault: Fault::Stalled(nodes / 2 + 1),
+        default_retry: true,
+        window: OUTAGE + Duration::from_secs(if scale.quick { 8 } else { 20 }),
+        contenders: vec![Name::Raw, Name::Quorlock, Name::Rslock],
+        ..Case::new("outage", counted(nodes, "node"), Load::Arrivals { per_second: 5_000 }, scale)
+    };
+    scale.some(&[1, 3], &[3]).into_iter().map(case).collect()
 }
 
 /// Compares locks with and without a fencing token.
