@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use quorlock::{Error, Event, Observer, Redlock, Resources};
+use quorlock::{Error, Event, Observer, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::scaled;
 use tokio::task::JoinSet;
@@ -27,6 +27,9 @@ const LIMIT: usize = 256;
 /// Enough time for a retry with a permit, but too little for one without.
 const FIRST_RETRY: Duration = Duration::from_millis(200);
 
+/// The difference between the names of a call that has two.
+const SECOND_NAME_SUFFIX: &str = ":second";
+
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Exclusive,
@@ -34,23 +37,33 @@ enum Kind {
     Fenced,
     Read,
     SeveralNames,
+    AnyOf,
+    Leader,
+    Job,
 }
 
 impl Kind {
     async fn call(self, redlock: &Redlock, name: String) -> Result<(), Error> {
+        let both_names = [name.clone(), format!("{name}{SECOND_NAME_SUFFIX}")];
         match self {
             Self::Exclusive => redlock.lock(name).await.map(drop),
             Self::WaitFor(limit) => redlock.lock(name).wait_for(limit).await.map(drop),
             Self::Fenced => redlock.lock(name).fenced().await.map(drop),
             Self::Read => redlock.read(name).await.map(drop),
-            Self::SeveralNames => redlock.lock([format!("{name}:2"), name]).await.map(drop),
+            Self::SeveralNames => redlock.lock(both_names).await.map(drop),
+            Self::AnyOf => redlock.any_of(both_names).await.map(drop),
+            Self::Leader => redlock.lead(name, |_| async {}).await,
+            Self::Job => {
+                let work = async { Ok::<(), ()>(()) };
+                redlock.lock(name).run_job("1", work).await.map(drop)
+            }
         }
     }
 }
 
-/// An observer that counts how often each lock has missed a quorum.
+/// An observer that counts how often each call has missed a quorum.
 #[derive(Clone, Default)]
-struct Misses(Arc<Mutex<HashMap<Resources, usize>>>);
+struct Misses(Arc<Mutex<HashMap<String, usize>>>);
 
 impl Misses {
     fn total(&self) -> usize {
@@ -70,7 +83,9 @@ impl Misses {
 impl Observer for Misses {
     fn observe(&self, event: &Event) {
         if let Event::AcquireFailed { resources, .. } = event {
-            *self.0.lock().unwrap().entry(resources.clone()).or_default() += 1;
+            let name = resources.names().next().unwrap();
+            let call = name.trim_end_matches(SECOND_NAME_SUFFIX).to_owned();
+            *self.0.lock().unwrap().entry(call).or_default() += 1;
         }
     }
 }
@@ -169,6 +184,9 @@ async fn g7_calls_beyond_the_limit_wait_and_are_served_after_the_outage() {
         (Kind::Fenced, 1, LIMIT + 1),
         (Kind::Read, 1, LIMIT + 1),
         (Kind::SeveralNames, 1, LIMIT + 1),
+        (Kind::AnyOf, 1, LIMIT + 1),
+        (Kind::Leader, 1, LIMIT + 1),
+        (Kind::Job, 1, LIMIT + 1),
     ] {
         let mut service = Service::new(size).await;
         service.set_full(true);
@@ -198,13 +216,16 @@ async fn g7_calls_beyond_the_limit_add_about_one_retry_per_millisecond() {
 #[tokio::test(start_paused = true)]
 async fn g7_calls_fail_at_their_deadlines_on_both_sides_of_the_limit() {
     for (kind, deadline) in [(Kind::Exclusive, 10 * SECOND), (Kind::WaitFor(SECOND), SECOND)] {
-        for count in [LIMIT, 2 * LIMIT] {
+        for calls_ahead in [0, LIMIT] {
             let mut service = Service::new(1).await;
             cut(&service.net, &service.nodes[0]);
-            for (result, took) in service.start(kind, count).join_all().await {
+            // These calls keep their permits beyond the deadlines of the others.
+            let _holders = service.start(Kind::WaitFor(MINUTE), calls_ahead);
+            sleep(2 * SECOND).await;
+            for (result, took) in service.start(kind, LIMIT).join_all().await {
                 assert!(matches!(result, Err(Error::NoQuorum { .. })), "{result:?}");
                 let is_on_time = deadline <= took && took <= deadline + 100 * MS;
-                assert!(is_on_time, "one of {count} of {kind:?} took {took:?}");
+                assert!(is_on_time, "{kind:?} behind {calls_ahead} calls took {took:?}");
             }
         }
     }

@@ -30,7 +30,7 @@ async fn g7_the_timeouts_of_other_calls_do_not_fail_a_queued_call() {
         drop(guard);
         while let Some(joined) = queued.join_next().await {
             if let Err(error) = joined.unwrap() {
-                failures.push(format!("{round_trip} ms, beside a TTL of {other_ttl} s: {error}"));
+                failures.push(format!("{round_trip} ms, other calls' TTL {other_ttl} s: {error}"));
             }
         }
     }
