@@ -15,6 +15,7 @@ mod one_shot;
 mod output;
 mod scan_keys;
 mod text_file;
+mod threads;
 #[cfg(unix)]
 mod unix;
 mod usage;

@@ -2,6 +2,7 @@
 //! `/dev/stdin`.
 
 use std::fmt::Display;
+use std::io;
 use std::panic::resume_unwind;
 use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -9,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::output::print::{PROGRESS_DELAY, is_stderr_watched, say};
+use crate::threads::spawn_scoped;
 
 /// The interval at which [`wait_for`] checks for signals.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -37,16 +39,23 @@ pub(crate) fn is_descriptor(path: &Path) -> bool {
 ///
 /// If the wait is long and [someone is likely to read](is_stderr_watched) standard error, prints
 /// what it is waiting for.
-pub(crate) fn wait_for<T: Send>(file: impl Display, operation: impl FnOnce() -> T + Send) -> T {
+///
+/// # Errors
+///
+/// Fails without running `operation` if no thread can be started.
+pub(crate) fn wait_for<T: Send>(
+    file: impl Display,
+    operation: impl FnOnce() -> T + Send,
+) -> io::Result<T> {
     #[cfg(target_os = "linux")]
     let signals = crate::unix::signals::InitSignals::catch();
     let (running, finished) = channel::<()>();
     let mut start = Some(Instant::now());
     thread::scope(|scope| {
-        let thread = scope.spawn(move || {
+        let thread = spawn_scoped(scope, move || {
             let _running = running;
             operation()
-        });
+        })?;
         while finished.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             #[cfg(target_os = "linux")]
             if let Some(signals) = &signals {
@@ -58,6 +67,6 @@ pub(crate) fn wait_for<T: Send>(file: impl Display, operation: impl FnOnce() -> 
                 say(format_args!("waiting for another process to open or close {file}"));
             }
         }
-        thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+        Ok(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })
 }

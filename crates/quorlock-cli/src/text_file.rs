@@ -40,13 +40,14 @@ pub(crate) fn read_from(file: impl Read, shown: impl Display) -> Result<String, 
 
 fn read_bytes(path: &Path, max_kib: usize) -> Result<Vec<u8>, String> {
     let shown = path.display();
+    let unreadable = |error| format!("cannot read {shown}: {error}");
     let read = || match File::open(path) {
         Ok(file) => read_limited(file, &shown, max_kib),
         // Linux cannot reopen a socket, or a pipe that belongs to another user.
         Err(_) if path == Path::new("/dev/stdin") => read_limited(stdin(), &shown, max_kib),
-        Err(error) => Err(format!("cannot read {shown}: {error}")),
+        Err(error) => Err(unreadable(error)),
     };
-    if is_stream(path) { wait_for(&shown, read) } else { read() }
+    if is_stream(path) { wait_for(&shown, read).map_err(unreadable)? } else { read() }
 }
 
 fn read_limited(file: impl Read, shown: impl Display, max_kib: usize) -> Result<Vec<u8>, String> {

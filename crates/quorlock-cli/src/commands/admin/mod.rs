@@ -15,6 +15,7 @@ use crate::config::{Config, ConfigArgs};
 use crate::failure::{Code, Failure, with_login_advice, without_node};
 use crate::nodes::with_handle;
 use crate::output::print::{escape_controls, print, say};
+use crate::threads::run_blocking;
 
 #[derive(Args, Debug)]
 pub(crate) struct ConfirmArgs {
@@ -40,11 +41,12 @@ impl ConfirmArgs {
         let warning: Vec<_> = warning.lines().map(escape_controls).collect();
         write!(stderr(), "{}\nContinue? [y/N] ", warning.join("\n"))?;
         // Read on a separate thread, so that Ctrl-C is still handled.
-        let answer = tokio::task::spawn_blocking(|| {
+        let answer = run_blocking(|| {
             let mut answer = String::new();
             stdin().read_line(&mut answer).map(|_| answer)
         });
-        let answer = answer.await.map_err(std::io::Error::from)??;
+        let answer =
+            answer.await.flatten().map_err(|error| format!("cannot read the answer: {error}"))?;
         match answer.trim().to_lowercase().as_str() {
             "y" | "yes" => Ok(()),
             _ => Err(Failure::new(Code::Misuse, "canceled; nothing was changed")),

@@ -57,7 +57,7 @@ impl Destination {
         let shown = path.display().to_string();
         let unwritable = |error| format!("cannot write {shown}: {error}");
         if is_one_shot(&path) {
-            let file = wait_for(&shown, || File::options().append(true).open(&path));
+            let file = wait_for(&shown, || File::options().append(true).open(&path)).flatten();
             return file.map(Self::Stream).map_err(unwritable);
         }
         if let Ok(StoredLease { record, .. }) = StoredLease::read(Some(path.clone()))
@@ -110,7 +110,9 @@ impl StoredLease {
                 let why = "no lease was given; use --lease FILE, or pass it on standard input";
                 return Err(why.to_owned());
             }
-            return Self::parse(&wait_for(STDIN, || read_from(stdin(), STDIN))?, STDIN, None);
+            let text = wait_for(STDIN, || read_from(stdin(), STDIN))
+                .map_err(|error| format!("cannot read {STDIN}: {error}"))??;
+            return Self::parse(&text, STDIN, None);
         };
         let shown = path.display().to_string();
         // A descriptor can be updated only if it refers to a named file. A here-document does not.
@@ -155,7 +157,7 @@ impl StoredLease {
 fn open_locked(path: &Path) -> io::Result<File> {
     let file = File::options().read(true).write(true).open(path)?;
     match file.try_lock() {
-        Err(TryLockError::WouldBlock) => wait_for(path.display(), || file.lock())?,
+        Err(TryLockError::WouldBlock) => wait_for(path.display(), || file.lock())??,
         locked => locked?,
     }
     Ok(file)

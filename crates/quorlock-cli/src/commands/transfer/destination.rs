@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tempfile::TempPath;
-use tokio::task::spawn_blocking;
 
 use crate::one_shot::{is_one_shot, wait_for};
+use crate::threads::run_blocking;
 
 /// Where an export goes. Dropping it before [`finish`](Self::finish) leaves no file behind.
 pub(super) enum Destination {
@@ -31,7 +31,7 @@ impl Destination {
         }
         let open = || File::options().append(true).open(path);
         if is_one_shot(path) {
-            return Ok(Self::Stream(wait_for(path.display(), open)?.into()));
+            return Ok(Self::Stream(wait_for(path.display(), open)??.into()));
         }
         // This also rejects a directory, a write-protected file and a loop of symlinks.
         let existing = match open() {
@@ -63,7 +63,7 @@ impl Destination {
             Self::Stdout => Box::new(stdout()),
             Self::Stream(file) | Self::Replacement { file, .. } => Box::new(Arc::clone(file)),
         };
-        spawn_blocking(move || {
+        run_blocking(move || {
             output.write_all(lines.as_bytes())?;
             output.flush()
         })
