@@ -60,7 +60,10 @@ impl Destination {
             let file = wait_for(&shown, || File::options().append(true).open(&path)).flatten();
             return file.map(Self::Stream).map_err(unwritable);
         }
-        if let Ok(StoredLease { record, .. }) = StoredLease::read(Some(path.clone()))
+        // A file that is read-only or cannot be locked may contain a lease too.
+        let read_without_lock = |_| StoredLease::parse(&read(&path)?, &shown, None);
+        let existing = StoredLease::read(Some(path.clone())).or_else(read_without_lock);
+        if let Ok(StoredLease { record, .. }) = existing
             && !record.has_expired()
         {
             return Err(format!(
