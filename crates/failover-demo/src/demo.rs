@@ -117,6 +117,7 @@ impl Demo {
         screen.watch(View {
             nodes: Arc::clone(&nodes),
             redlock: redlock.clone(),
+            resource: LEDGER,
             key: access.key(LEDGER),
             workers: workers.names(),
             record: record.clone(),

@@ -49,6 +49,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct View {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) redlock: Redlock,
+    /// The name of the workers' lock.
+    pub(crate) resource: &'static str,
     /// The Redis key of the workers' lock.
     pub(crate) key: String,
     pub(crate) workers: Vec<String>,
@@ -205,6 +207,7 @@ impl Shared {
             nodes: nodes_now.collect(),
             workers: workers.clone(),
             paused,
+            resource: self.view.resource,
             holds,
             compared: compared.as_ref().map(Record::recent_holds),
             faults: nodes.conditions().faults(),

@@ -81,8 +81,8 @@ const STEPS: [Step; 9] = [
     Step {
         name: "restart each node in turn",
         id: "rolling restart under one guard",
-        expected: "a client keeps its lock throughout, and its key is restored on each node; the \
-                   workers continue",
+        expected: "a client keeps another lock throughout, and its key is restored on each node; \
+                   the workers continue",
         weight: 6,
         skip_reason: Nodes::reason_not_to_kill,
         play: |demo, slot| Box::pin(steps::rolling_restart(demo, slot)),
@@ -90,7 +90,7 @@ const STEPS: [Step; 9] = [
     Step {
         name: "restart two nodes back to back",
         id: "restart two nodes in a row",
-        expected: "a client keeps its lock, and its key is restored; the restarted nodes are \
+        expected: "a client keeps another lock, and its key is restored; the restarted nodes are \
                    quarantined, and a rival never gets the lock; the workers continue",
         weight: 4,
         skip_reason: Nodes::reason_not_to_kill,

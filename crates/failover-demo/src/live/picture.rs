@@ -14,6 +14,7 @@ use ratatui::{
 
 use crate::{
     nodes::{Condition, Fault},
+    options::TTL,
     outcome::{Outcome, Percentiles, handovers},
     record::CLIENTS,
 };
@@ -41,7 +42,9 @@ pub(super) struct Snapshot {
     pub(super) nodes: Vec<Node>,
     pub(super) workers: Vec<String>,
     pub(super) paused: BTreeSet<String>,
-    /// The recent leases, ordered by start time.
+    /// The name of the workers' lock.
+    pub(super) resource: &'static str,
+    /// The recent leases on all locks, ordered by start time.
     pub(super) holds: Vec<Hold>,
     /// The recent leases of the single-server comparison, if it was requested.
     pub(super) compared: Option<Vec<Hold>>,
@@ -71,8 +74,8 @@ impl Snapshot {
 
 /// The minimum terminal size, in columns and lines.
 const MIN_SIZE: (u16, u16) = (80, 24);
-/// The maximum height of a lane, in lines.
-const MAX_LANE_HEIGHT: u16 = 3;
+/// The number of lines from which the dashboard separates its sections with blank lines.
+const SPACIOUS_HEIGHT: u16 = 32;
 
 /// Draws the whole dashboard.
 pub(super) fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot) {
@@ -88,17 +91,16 @@ pub(super) fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot) {
     // The demo's own clients share one lane.
     let compared = snapshot.compared.as_ref().map_or(0, |_| CLIENTS.len());
     let lanes = u16::try_from(snapshot.workers.len() + 1 + compared).unwrap_or(u16::MAX);
-    // Use any spare lines to make the lanes taller.
-    let lane_height = (area.height.saturating_sub(MIN_SIZE.1) / lanes + 1).min(MAX_LANE_HEIGHT);
     let rows = Layout::vertical([
-        Constraint::Length(1),
-        Constraint::Length(4),
+        Constraint::Length(2),
+        Constraint::Length(3),
         Constraint::Length(nodes + 1),
-        Constraint::Max(lanes * lane_height + 2),
-        Constraint::Min(2),
+        Constraint::Max(TIMELINE_HEADER + lanes),
+        Constraint::Min(1),
         Constraint::Length(2),
     ]);
-    let [title, step, middle, time, over, bottom] = rows.areas(area);
+    let spacing = u16::from(area.height >= SPACIOUS_HEIGHT);
+    let [title, step, middle, time, over, bottom] = rows.spacing(spacing).areas(area);
     let buffer = frame.buffer_mut();
     snapshot.title(title, buffer);
     snapshot.step(step, buffer);
@@ -106,7 +108,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot) {
         Layout::horizontal([Constraint::Length(46), Constraint::Min(10)]).areas(middle);
     snapshot.nodes(left, buffer);
     snapshot.plots(right, buffer);
-    snapshot.timeline(time, lane_height, buffer);
+    snapshot.timeline(time, buffer);
     snapshot.finished_steps(over, buffer);
     let help = vec![Line::from(snapshot.message.as_str()).yellow(), Line::from(HELP).dim()];
     Paragraph::new(help).render(bottom, buffer);
@@ -119,13 +121,17 @@ impl Snapshot {
             format!("  one lock on {} nodes ({}), {seconds} s", self.nodes.len(), self.backend);
         let legend = if self.compared.is_some() { "  red: two lock holders" } else { "" };
         let legend = Span::styled(legend, TWO_HOLDERS);
-        Line::from(vec!["quorlock".bold(), label.into(), legend]).render(area, buffer);
+        let title = Line::from(vec!["quorlock".bold(), label.into(), legend]);
+        let quarantine = format!(
+            "The demo shortens a restarted node's quarantine (no new locks) from 60 s to {} s.",
+            TTL.as_secs()
+        );
+        Paragraph::new(vec![title, Line::from(quarantine).dim()]).render(area, buffer);
     }
 
     fn step(&self, area: Rect, buffer: &mut Buffer) {
         let Some(step) = self.steps.last() else { return };
         let lines = vec![
-            Line::default(),
             Line::from(step.title.as_str()).bold(),
             Line::from(vec!["expected: ".dim(), step.expected.into()]),
         ];
@@ -133,7 +139,12 @@ impl Snapshot {
     }
 
     fn nodes(&self, area: Rect, buffer: &mut Buffer) {
-        let mut lines = vec![Line::default()];
+        let heading = format!(
+            "A client needs {} of {} votes to hold the lock.",
+            self.quorum,
+            self.nodes.len()
+        );
+        let mut lines = vec![Line::from(heading).dim()];
         for (index, node) in self.nodes.iter().enumerate() {
             let (state, color) = match (node.condition, node.quarantine_left) {
                 (Condition::Up, Some(left)) => {
@@ -142,7 +153,7 @@ impl Snapshot {
                 (Condition::Up, None) => ("up".to_owned(), Color::Green),
                 (failed, _) => (failed.to_string(), Color::Red),
             };
-            let key = node.key_owner.as_ref().map(|holder| format!("held by {holder}"));
+            let key = node.key_owner.as_ref().map(|client| format!("vote: {client}"));
             lines.push(Line::from(vec![
                 self.mark(index),
                 format!("{:<8}", node.name).into(),
@@ -173,19 +184,21 @@ impl Snapshot {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let counts = (0..columns).map(|number| column(number).len() as u64);
         let slowest = (0..columns).map(|number| handovers(column(number)).max().map_or(0, micros));
-        let rows = Layout::vertical([1, 1, 1, 1, 2].map(Constraint::Length));
+        let rows = Layout::vertical([1, 1, 1, 2, 1].map(Constraint::Length));
         let [_, rate, rates, time, times] = rows.areas(area);
         let last = [column(columns.saturating_sub(2)), column(columns - 1)].concat().len();
         Line::from(format!("acquisitions/s  {last}")).render(rate, buffer);
         Sparkline::default().data(counts).style(Color::Cyan).render(rates, buffer);
         let percentiles = Percentiles::of(handovers(&turns));
-        Line::from(format!("handover p50/p99  {percentiles} ms")).render(time, buffer);
+        Paragraph::new(format!("handover p50 / p99\n{percentiles} ms")).render(time, buffer);
         Sparkline::default().data(slowest).style(Color::Yellow).render(times, buffer);
     }
 
+    /// Shows as many outcomes as fit, starting with the latest.
     fn finished_steps(&self, area: Rect, buffer: &mut Buffer) {
         let over = self.steps.iter().filter_map(|step| Some((step, step.outcome.as_ref()?)));
         let lines: Vec<Line<'_>> = over
+            .rev()
             .map(|(step, outcome)| {
                 let color = match outcome {
                     Outcome::Expected(_) => Color::Green,
@@ -193,17 +206,17 @@ impl Snapshot {
                     Outcome::Skipped(_) => Color::Yellow,
                 };
                 let verdict = Span::styled(outcome.verdict(), color);
-                Line::from(vec![verdict, format!("  {}: {}", step.title, outcome.text()).into()])
+                // A no-break space keeps each number on the same line as its unit.
+                let text = outcome.text().replace(" ms", "\u{a0}ms");
+                Line::from(vec![verdict, format!("  {}: {text}", step.title).into()])
             })
             .collect();
-        // Show the most recent steps that fit, below a blank line.
-        let room = usize::from(area.height.saturating_sub(1));
-        let latest = lines.into_iter().rev().take(room).rev();
-        let lines: Vec<Line<'_>> = [Line::default()].into_iter().chain(latest).collect();
-        Paragraph::new(lines).render(area, buffer);
+        Paragraph::new(lines).wrap(Wrap { trim: true }).render(area, buffer);
     }
 }
 
+/// The number of lines above the lanes: one for the heading, and two for the faults' labels.
+const TIMELINE_HEADER: u16 = 3;
 /// The width of the lane names to the left of the timeline.
 const NAME_WIDTH: u16 = 12;
 /// The colors that the lanes cycle through.
@@ -212,28 +225,29 @@ const COLORS: [Color; 5] = [Color::Cyan, Color::Green, Color::Yellow, Color::Mag
 const FAULT_BACKGROUNDS: [Color; 2] = [Color::Indexed(238), Color::Indexed(88)];
 /// The color for two clients holding the same lock.
 const TWO_HOLDERS: Color = Color::LightRed;
-const EIGHTHS: [&str; 9] = [" ", "▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
 
-/// One row of the timeline, which may be several lines tall.
+/// One line of the timeline.
 struct Lane<'a> {
     name: Line<'a>,
-    /// For each column, the fraction of its time in which the lock was held.
-    shares: Vec<f64>,
-    styles: Vec<Style>,
+    cells: Vec<Span<'static>>,
 }
 
 impl Snapshot {
-    fn timeline(&self, area: Rect, lane_height: u16, buffer: &mut Buffer) {
+    fn timeline(&self, area: Rect, buffer: &mut Buffer) {
         let columns = area.width.saturating_sub(NAME_WIDTH);
         let window = Window::until(self.now, usize::from(columns));
-        let label = format!("  last {:.0} s", (CELL * u32::from(columns)).as_secs_f64());
-        buffer.set_string(area.x, area.y, label, Style::default().dim());
+        let heading = format!(
+            "The last {:.0} s. Each column covers {} ms, and shows its last lock holder.",
+            (CELL * u32::from(columns)).as_secs_f64(),
+            CELL.as_millis()
+        );
+        Line::from(heading).dim().render(area, buffer);
         self.label_faults(&window, area, buffer);
-        let tops = (area.y + 2..area.bottom()).step_by(usize::from(lane_height));
+        let rows = area.rows().skip(usize::from(TIMELINE_HEADER));
         let lanes = self.lanes(&window).into_iter().chain(self.compared_lanes(&window));
-        for (lane, y) in lanes.zip(tops) {
-            let height = lane_height.min(area.bottom() - y);
-            lane.draw(Rect { y, height, ..area }, buffer);
+        for (lane, row) in lanes.zip(rows) {
+            lane.name.render(row, buffer);
+            buffer.set_line(x(row, 0), row.y, &Line::from(lane.cells), columns);
         }
     }
 
@@ -243,7 +257,7 @@ impl Snapshot {
         let mut free = [0; 2];
         for (column, text) in window.labels(&self.faults) {
             if let Some((free, y)) =
-                free.iter_mut().zip(area.y..).find(|(free, _)| **free <= column)
+                free.iter_mut().zip(area.y + 1..area.bottom()).find(|(free, _)| **free <= column)
             {
                 let x = x(area, column);
                 let room = usize::from(area.right().saturating_sub(x));
@@ -255,6 +269,9 @@ impl Snapshot {
 
     /// Returns one lane for each worker, and one that the demo's own clients share.
     fn lanes(&self, window: &Window) -> Vec<Lane<'_>> {
+        // A step's client that holds another lock would look like a second holder.
+        let holds = self.holds.iter().filter(|hold| hold.resource == self.resource);
+        let holders = window.last_holders(holds);
         let failed = window.failed(&self.faults);
         let spare = self.nodes.len().saturating_sub(self.quorum);
         let background = |failed: &usize| match *failed {
@@ -264,7 +281,7 @@ impl Snapshot {
         };
         let lane = |(index, name): (usize, &'_ str)| {
             let is_own = index == self.workers.len();
-            let is_here = |hold: &&Hold| {
+            let is_here = |hold: &Hold| {
                 if is_own { !self.workers.contains(&hold.client) } else { hold.client == name }
             };
             let mark = if is_own { "  ".into() } else { self.mark(self.nodes.len() + index) };
@@ -274,11 +291,11 @@ impl Snapshot {
                 Span::from(name.to_owned())
             };
             let color = COLORS[index % COLORS.len()];
-            Lane {
-                name: Line::from(vec![mark, name]),
-                shares: window.shares(self.holds.iter().filter(is_here)),
-                styles: failed.iter().map(|failed| background(failed).fg(color)).collect(),
+            let mut cells = Vec::new();
+            for (holders, failed) in holders.iter().zip(&failed) {
+                cells.push(cell(holders, is_here, color).patch_style(background(failed)));
             }
+            Lane { name: Line::from(vec![mark, name]), cells }
         };
         self.workers.iter().map(String::as_str).chain(["others"]).enumerate().map(lane).collect()
     }
@@ -286,45 +303,26 @@ impl Snapshot {
     /// Returns the lanes of the single-server comparison.
     fn compared_lanes(&self, window: &Window) -> Vec<Lane<'_>> {
         let Some(holds) = &self.compared else { return Vec::new() };
-        let shares =
-            CLIENTS.map(|client| window.shares(holds.iter().filter(|hold| hold.client == client)));
-        // If the two fractions add up to more than 1, the leases must have overlapped.
-        let styles = shares[0].iter().zip(&shares[1]).map(|(a, b)| match a + b {
-            held if held > 1.001 => Style::default().fg(TWO_HOLDERS),
-            _ => Style::default().fg(Color::Gray),
-        });
-        let styles: Vec<Style> = styles.collect();
-        let lane = |(name, shares)| Lane { name: Line::from(name), shares, styles: styles.clone() };
-        ["  single: A", "  single: B"].into_iter().zip(shares).map(lane).collect()
+        let holders = window.last_holders(holds.iter());
+        let lane = |(name, client): (&'static str, &str)| {
+            let is_here = |hold: &Hold| hold.client == client;
+            let cells = holders.iter().map(|holders| cell(holders, is_here, Color::Gray));
+            Lane { name: Line::from(name), cells: cells.collect() }
+        };
+        ["  single: A", "  single: B"].into_iter().zip(CLIENTS).map(lane).collect()
     }
 }
 
-impl Lane<'_> {
-    fn draw(&self, area: Rect, buffer: &mut Buffer) {
-        (&self.name).render(Rect { height: 1, ..area }, buffer);
-        for (column, (share, style)) in self.shares.iter().zip(&self.styles).enumerate() {
-            for (below, y) in (area.y..area.bottom()).rev().enumerate() {
-                let share = share * f64::from(area.height) - below as f64;
-                buffer.set_string(x(area, column), y, eighths(share), *style);
-            }
-        }
-    }
+/// Returns one cell of a lane, which is filled if one of the column's holders belongs to the lane.
+fn cell(holders: &[&Hold], is_here: impl Fn(&Hold) -> bool, color: Color) -> Span<'static> {
+    let symbol = if holders.iter().copied().any(is_here) { "█" } else { " " };
+    let color = if holders.len() > 1 { TWO_HOLDERS } else { color };
+    Span::styled(symbol, color)
 }
 
 /// Returns the screen position of a timeline column.
 fn x(area: Rect, column: usize) -> u16 {
     area.x + NAME_WIDTH + u16::try_from(column).unwrap_or(u16::MAX - area.x - NAME_WIDTH)
-}
-
-/// Returns a block character that fills `share` of a line. Any nonzero share is visible.
-fn eighths(share: f64) -> &'static str {
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "the value is between 0 and 8"
-    )]
-    let height = (share.clamp(0.0, 1.0) * 8.0).ceil() as usize;
-    EIGHTHS[height]
 }
 
 /// The time span of one column of the timeline.
@@ -357,20 +355,23 @@ impl Window {
         self.columns.saturating_sub(usize::try_from(before_end).unwrap_or(usize::MAX))
     }
 
-    /// Returns, for each column, the fraction of its time that the leases cover.
-    fn shares<'a>(&self, holds: impl Iterator<Item = &'a Hold>) -> Vec<f64> {
-        let mut shares = vec![0.0; self.columns];
-        for hold in holds.filter(|hold| hold.counted() && hold.until > self.begin(0)) {
-            let last = self.column(hold.until).min(self.columns.saturating_sub(1));
-            for (column, share) in
-                shares.iter_mut().enumerate().take(last + 1).skip(self.column(hold.from))
-            {
-                let begin = self.begin(column);
-                let held = hold.until.min(begin + CELL).saturating_sub(hold.from.max(begin));
-                *share += held.div_duration_f64(CELL);
+    /// Returns, for each column, its last lease and any leases that overlapped that one. `holds`
+    /// must be ordered by start time.
+    ///
+    /// The lock changes hands several times per column, so showing every lease would make clients
+    /// that take turns look like simultaneous holders.
+    fn last_holders<'a>(&self, holds: impl Iterator<Item = &'a Hold>) -> Vec<Vec<&'a Hold>> {
+        let mut columns: Vec<Vec<&Hold>> = vec![Vec::new(); self.columns];
+        for hold in holds.filter(|hold| hold.counted()) {
+            for (column, holders) in columns.iter_mut().enumerate().skip(self.column(hold.from)) {
+                if hold.until <= self.begin(column) {
+                    break;
+                }
+                holders.retain(|earlier| earlier.until > hold.from);
+                holders.push(hold);
             }
         }
-        shares
+        columns
     }
 
     /// Returns, for each column, the number of faults that were active.

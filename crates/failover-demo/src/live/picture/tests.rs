@@ -5,6 +5,8 @@ use ratatui::{Terminal, backend::TestBackend};
 
 use super::*;
 
+const SIZES: [(u16, u16); 3] = [MIN_SIZE, (120, 40), (200, 50)];
+
 fn snapshot() -> Snapshot {
     let secs = Duration::from_secs;
     let names = |what: &str, numbers: std::ops::Range<usize>| {
@@ -42,6 +44,7 @@ fn snapshot() -> Snapshot {
         nodes: nodes.into_iter().enumerate().map(node).collect(),
         workers: names("worker", 1..5),
         paused: BTreeSet::new(),
+        resource: "r",
         holds: vec![hold("worker-1", 95, 97), hold("worker-2", 99, 101)],
         compared: None,
         faults: vec![dead(3), dead(4)],
@@ -66,14 +69,16 @@ fn lines(width: u16, height: u16, snapshot: &Snapshot) -> Vec<String> {
 
 #[test]
 fn everything_fits_on_small_and_large_terminals() {
-    for (width, height) in [MIN_SIZE, (200, 50)] {
+    for (width, height) in SIZES {
         let lines = lines(width, height, &snapshot());
         let text = lines.join("\n");
         for label in [
             "one lock on 5 nodes (containers), 9 s",
+            "from 60 s to 2 s.",
+            "A client needs 3 of 5 votes to hold the lock.",
             "2 of 9: kill two nodes",
             "expected: the workers continue",
-            "  node-0  up                 held by worker-2",
+            "  node-0  up                 vote: worker-2",
             "▶ node-1",
             "  node-4  dead",
             "acquisitions/s",
@@ -87,14 +92,64 @@ fn everything_fits_on_small_and_large_terminals() {
         ] {
             assert!(text.contains(label), "{width}x{height} does not show {label:?}:\n{text}");
         }
-        let lane = |name: &str| {
-            lines
-                .iter()
-                .find(|line| line.get(2..).is_some_and(|line| line.starts_with(name)))
-                .expect("the worker should have a lane")
-        };
-        assert_eq!(lane("worker-1").matches('█').count(), 10, "two seconds");
-        assert_eq!(lane("worker-3").matches('█').count(), 0);
+    }
+}
+
+/// Returns the last second of each lane, from the line that has the lane's name.
+fn last_second((width, height): (u16, u16), holds: &[Hold]) -> [String; 3] {
+    let snapshot = Snapshot { now: ms(990), holds: holds.to_vec(), ..snapshot() };
+    let lines = lines(width, height, &snapshot);
+    ["  worker-1", "  worker-2", "  others"].map(|name| {
+        let line = lines.iter().find(|line| line.starts_with(name));
+        let line = line.expect("the client should have a lane");
+        line.chars().skip(usize::from(width) - 5).collect()
+    })
+}
+
+#[test]
+fn clients_that_take_turns_never_share_a_column() {
+    let holds = [
+        hold("worker-1", 10, 100),
+        hold("worker-2", 100, 250),
+        hold("worker-1", 260, 270),
+        hold("step 8 client", 700, 5000),
+    ];
+    for size in SIZES {
+        assert_eq!(last_second(size, &holds), [" █   ", "█    ", "   ██"], "{size:?}");
+    }
+}
+
+#[test]
+fn the_holder_of_another_lock_is_not_shown() {
+    let other = Hold { resource: "another".to_owned(), ..hold("step 6 client", 200, 1000) };
+    let holds = [hold("worker-1", 10, 600), other];
+    for size in SIZES {
+        assert_eq!(last_second(size, &holds), ["███  ", "     ", "     "], "{size:?}");
+    }
+}
+
+#[test]
+fn two_holders_of_the_workers_lock_are_both_shown() {
+    let holds = [hold("worker-1", 10, 500), hold("worker-2", 450, 800)];
+    assert_eq!(last_second(MIN_SIZE, &holds), ["███  ", "  ██ ", "     "]);
+}
+
+#[test]
+fn a_slow_handover_is_shown_with_its_unit() {
+    let next = Hold { asked: ms(0), ..hold("worker-2", 12_100, 12_200) };
+    let holds = vec![hold("worker-1", 0, 100), next];
+    let text = lines(80, 24, &Snapshot { holds, ..snapshot() }).join("\n");
+    assert!(text.contains("12000.00 / 12000.00 ms"), "{text}");
+}
+
+#[test]
+fn a_long_outcome_is_shown_with_its_unit() {
+    for length in 40..60 {
+        let mut snapshot = snapshot();
+        let outcome = format!("{} 696 ms", "x".repeat(length));
+        snapshot.steps[0].outcome = Some(Outcome::Expected(outcome));
+        let text = lines(80, 24, &snapshot).join("\n");
+        assert!(text.contains("696\u{a0}ms"), "{text}");
     }
 }
 
@@ -134,9 +189,9 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-fn hold(from: u64, until: u64) -> Hold {
+fn hold(client: &str, from: u64, until: u64) -> Hold {
     Hold {
-        client: "worker-1".to_owned(),
+        client: client.to_owned(),
         attempt: 1,
         resource: "r".to_owned(),
         asked: ms(from),
@@ -145,14 +200,6 @@ fn hold(from: u64, until: u64) -> Hold {
         ended: Ended::Released,
         token: None,
     }
-}
-
-#[test]
-fn a_column_shows_the_share_of_its_time_in_which_the_lock_was_held() {
-    let window = Window::until(ms(990), 3);
-    let shares = window.shares([hold(100, 450), hold(700, 710), hold(950, 5000)].iter());
-    let rounded: Vec<f64> = shares.iter().map(|share| (share * 100.0).round() / 100.0).collect();
-    assert_eq!(rounded, [0.25, 0.05, 0.25], "the columns start at 400, 600 and 800 ms");
 }
 
 #[test]
