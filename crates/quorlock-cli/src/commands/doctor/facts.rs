@@ -13,6 +13,7 @@ use quorlock::tools::key_patterns;
 use quorlock::{NodeError, NodeErrorKind, NodeStatus, Redlock};
 use tokio::time::timeout;
 
+use crate::commands::doctor::acl::key_rules;
 use crate::config::{Access, Config};
 use crate::failure::{Failure, cause_of};
 
@@ -393,13 +394,15 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
         }
     }
     if server.write_error.is_none() && !server.denies_test_key {
-        let check_access = async |pattern: String| {
-            let key = pattern.trim_matches(['~', '*']);
+        let check_access = async |(unescaped, rule): (String, String)| {
+            // Without its `~`, the unescaped pattern is one of the keys that the rule covers.
+            let key = &unescaped[1..];
             let reply = redlock.raw_command(node, &["EXISTS", key]).await;
-            reply.is_err_and(|error| cause_of(&error) == Some(Cause::KeyDenied)).then_some(pattern)
+            reply.is_err_and(|error| cause_of(&error) == Some(Cause::KeyDenied)).then_some(rule)
         };
+        let patterns = key_patterns(prefix).into_iter().zip(key_rules(prefix));
         // Skip the first pattern. It covers the lock keys, which `SET` has already tested.
-        let missing = join_all(key_patterns(prefix).into_iter().skip(1).map(check_access)).await;
+        let missing = join_all(patterns.skip(1).map(check_access)).await;
         let is_for_history = |pattern: &String| {
             [HISTORY_PREFIX, JOB_INDEX_PREFIX].iter().any(|it| pattern[1..].starts_with(it))
         };

@@ -1,5 +1,6 @@
 //! Implements `quorlock doctor`, which checks the nodes for problems and suggests fixes.
 
+mod acl;
 mod facts;
 mod failovers;
 mod findings;

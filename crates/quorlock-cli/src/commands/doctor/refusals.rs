@@ -3,8 +3,8 @@
 
 use quorlock::NodeErrorKind;
 use quorlock::seam::cli::{Cause, EXAMPLE_PREFIX, MismatchKind};
-use quorlock::tools::key_patterns;
 
+use crate::commands::doctor::acl::{grant_command, key_rules};
 use crate::commands::doctor::facts::{Facts, Fault, Node, Server, Status};
 use crate::commands::doctor::findings::{Problem, Severity, wrap_fix};
 use crate::commands::doctor::groups::unconfirmed;
@@ -190,7 +190,7 @@ fn from_cause(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
         Some(Cause::PasswordRequired | Cause::WrongPassword) => failed_login(fault, node),
         Some(Cause::KeyDenied) => {
             let problem = problem("rights", "denies access to the lock keys", NO_LOCKS, "");
-            with_acl_fix(problem, node, &key_patterns(&facts.prefix))
+            with_acl_fix(problem, node, &key_rules(&facts.prefix))
         }
         Some(Cause::CommandDenied(command)) => {
             with_acl_fix(command_denied(), node, &[format!("+{command}")])
@@ -376,7 +376,7 @@ fn without_os_error_code(message: &str) -> String {
 /// Adds the fix that grants ACL permissions to the clients' user.
 fn with_acl_fix(problem: Problem, node: &Node, permissions: &[String]) -> Problem {
     let user = &node.access.user;
-    let fix = format!("ACL SETUSER {user} {}", permissions.join(" ")).into();
+    let fix = grant_command(user, permissions).into();
     let problem = Problem { fix, ..problem };
     let (risk, otherwise) = if user == "default" {
         (

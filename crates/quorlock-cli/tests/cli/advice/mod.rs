@@ -12,6 +12,7 @@ mod manual;
 mod mismatches;
 mod moves;
 mod passwords;
+mod prefixes;
 mod production;
 mod proxies;
 mod server;
