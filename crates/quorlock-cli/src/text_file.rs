@@ -9,7 +9,7 @@ use encoding_rs::{UTF_8, UTF_16BE, UTF_16LE};
 
 use crate::one_shot::{is_stream, wait_for};
 
-/// The size limit for configuration, password and lease files.
+/// The size limit for configuration and password files.
 const MAX_KIB: usize = 64;
 /// The size limit for PEM files. A system's certificate bundle is about 200 KiB.
 const MAX_PEM_KIB: usize = 4096;
@@ -21,7 +21,12 @@ const MAX_PEM_KIB: usize = 4096;
 ///
 /// Returns a message that names the file if it is unreadable, too large or in another encoding.
 pub(crate) fn read(path: &Path) -> Result<String, String> {
-    to_text(&read_bytes(path, MAX_KIB)?, path.display())
+    read_up_to(path, MAX_KIB)
+}
+
+/// Like [`read`], with another size limit.
+pub(crate) fn read_up_to(path: &Path, max_kib: usize) -> Result<String, String> {
+    to_text(&read_bytes(path, max_kib)?, path.display())
 }
 
 /// Reads a PEM file, which may be a large certificate bundle with comments in any encoding.
@@ -33,9 +38,13 @@ pub(crate) fn read_pem(path: &Path) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&read_bytes(path, MAX_PEM_KIB)?).into_owned())
 }
 
-/// Reads text from an open file, like [`read`]. Error messages refer to the file as `shown`.
-pub(crate) fn read_from(file: impl Read, shown: impl Display) -> Result<String, String> {
-    to_text(&read_limited(file, &shown, MAX_KIB)?, shown)
+/// Reads text from an open file, like [`read_up_to`]. Errors refer to the file as `shown`.
+pub(crate) fn read_from(
+    file: impl Read,
+    shown: impl Display,
+    max_kib: usize,
+) -> Result<String, String> {
+    to_text(&read_limited(file, &shown, max_kib)?, shown)
 }
 
 fn read_bytes(path: &Path, max_kib: usize) -> Result<Vec<u8>, String> {

@@ -12,7 +12,11 @@ use tempfile::NamedTempFile;
 use crate::commands::lease::origin::Origin;
 use crate::failure::Failure;
 use crate::one_shot::{is_descriptor, is_one_shot, is_stream, wait_for};
-use crate::text_file::{read, read_from};
+use crate::text_file::{read_from, read_up_to};
+
+/// The size limit for a lease file. JSON needs up to six characters for a byte, so 64 keys can take
+/// 384 KiB, and the names and addresses of 64 nodes nearly 128 KiB. UTF-16 doubles the sum.
+const MAX_KIB: usize = 1024;
 
 /// The contents of a lease file. The library and older releases ignore `origin`, so they can still
 /// read the file as a plain [`Lease`].
@@ -30,7 +34,12 @@ impl Record {
     }
 
     fn line(&self) -> Result<String, String> {
-        Ok(serde_json::to_string(self).map_err(|error| error.to_string())? + "\n")
+        let line = serde_json::to_string(self).map_err(|error| error.to_string())? + "\n";
+        // Unlike the other fields, a node's address has no limit on its length.
+        if line.len() > MAX_KIB * 1024 {
+            return Err(format!("the lease is larger than {MAX_KIB} KiB; shorten the nodes' URLs"));
+        }
+        Ok(line)
     }
 }
 
@@ -61,7 +70,7 @@ impl Destination {
             return file.map(Self::Stream).map_err(unwritable);
         }
         // A file that is read-only or cannot be locked may contain a lease too.
-        let read_without_lock = |_| StoredLease::parse(&read(&path)?, &shown, None);
+        let read_without_lock = |_| StoredLease::parse(&read_up_to(&path, MAX_KIB)?, &shown, None);
         let existing = StoredLease::read(Some(path.clone())).or_else(read_without_lock);
         if let Ok(StoredLease { record, .. }) = existing
             && !record.has_expired()
@@ -113,7 +122,7 @@ impl StoredLease {
                 let why = "no lease was given; use --lease FILE, or pass it on standard input";
                 return Err(why.to_owned());
             }
-            let text = wait_for(STDIN, || read_from(stdin(), STDIN))
+            let text = wait_for(STDIN, || read_from(stdin(), STDIN, MAX_KIB))
                 .map_err(|error| format!("cannot read {STDIN}: {error}"))??;
             return Self::parse(&text, STDIN, None);
         };
@@ -122,10 +131,10 @@ impl StoredLease {
         if is_stream(&path)
             || (is_descriptor(&path) && !path.canonicalize().is_ok_and(|it| it.is_file()))
         {
-            return Self::parse(&read(&path)?, &shown, None);
+            return Self::parse(&read_up_to(&path, MAX_KIB)?, &shown, None);
         }
         let file = open_locked(&path).map_err(|error| format!("cannot open {shown}: {error}"))?;
-        Self::parse(&read_from(&file, &shown)?, &shown, Some((file, path)))
+        Self::parse(&read_from(&file, &shown, MAX_KIB)?, &shown, Some((file, path)))
     }
 
     /// Parses a lease. The error never quotes `text`, because a lease is a secret.
@@ -164,4 +173,39 @@ fn open_locked(path: &Path) -> io::Result<File> {
         locked => locked?,
     }
     Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorlock::seam::cli::{MAX_KEY_BYTES, MAX_RESOURCES};
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns a lease with the longest names, and with 64 addresses of the given length.
+    fn largest_record(address_bytes: usize) -> Record {
+        let name = |number: usize| format!("{number:\x01>MAX_KEY_BYTES$}");
+        let lease = json!({
+            "version": 1,
+            "resources": Vec::from_iter((0..MAX_RESOURCES).map(name)),
+            "token": format!("00000000-0000-0000-0000-000000000000:{}", "07".repeat(16)),
+            "ttl_ms": 1,
+            "lasts_ms": 1,
+            "until_ms": 1,
+        });
+        let nodes = vec!["a".repeat(address_bytes); 64];
+        let origin = Origin::new(String::new(), nodes, vec!["\x01".repeat(255); 64]);
+        Record { lease: serde_json::from_value(lease).unwrap(), origin: Some(origin) }
+    }
+
+    #[test]
+    fn a_lease_with_the_most_names_and_nodes_fits_even_as_utf_16() {
+        let line = largest_record(300).line().unwrap();
+        assert!(2 * line.encode_utf16().count() < MAX_KIB * 1024);
+    }
+
+    #[test]
+    fn a_lease_that_could_not_be_read_is_not_written() {
+        assert!(largest_record(10_000).line().is_err());
+    }
 }
