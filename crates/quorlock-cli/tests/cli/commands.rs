@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorlock_testkit::command_proxy::{Action, CommandProxy};
 use quorlock_testkit::{Backend, Cluster};
 use tempfile::TempDir;
 
@@ -290,6 +291,31 @@ async fn a_forced_release_succeeds_while_one_node_is_down() {
     let (code, out, err) = host.run(&["release", "--force", "a", "--yes"]).await;
     assert_eq!((code, out.as_str()), (0, "`a`: held by nobody"));
     assert!(err.contains("not connected") && err.ends_with("is left to expire"), "{err}");
+}
+
+#[tokio::test]
+async fn a_forced_release_fails_if_the_lock_may_remain_on_a_majority() {
+    let host = Host::ready().await;
+    for node in host.nodes.nodes() {
+        node.command(&["SET", "a", "holder", "EX", "3600"]).await.unwrap();
+    }
+    let is_deletion = |words: &[String]| words.iter().any(|word| word.contains("release --force"));
+    let rule = Action::reject("MISCONF cannot persist to disk").when(is_deletion);
+    let proxy = CommandProxy::start(host.nodes.node(0).addr(), rule);
+    let names: Vec<_> =
+        host.nodes.nodes().iter().map(|node| format!("{}/0", node.addr())).collect();
+    let mut urls = host.nodes.urls();
+    urls[0] = format!("redis://{}", proxy.addr());
+    let force = async || {
+        let mut command = host.command(&["release", "--force", "a", "--yes"]);
+        command.env("QUORLOCK_NODES", urls.join(",")).env("QUORLOCK_NODE_NAMES", names.join(","));
+        execute(command, "").await
+    };
+    // The key stays on the first node, which blocks the lock only while another node is down.
+    assert_eq!(force().await.0, 0);
+    host.nodes.node(2).crash().await.unwrap();
+    let (code, _, err) = force().await;
+    assert!(code == 75 && err.contains("the lock was not deleted"), "{code} {err}");
 }
 
 #[tokio::test]

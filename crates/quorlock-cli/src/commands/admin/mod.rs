@@ -111,7 +111,7 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 ///
 /// Fails if the user does not confirm, the key is not a lock, too few nodes reply, or the same
-/// client still holds the lock afterward.
+/// client may still hold the lock afterward.
 pub(crate) fn force(config: &Config, name: &str, confirm: &ConfirmArgs) -> Result<(), Failure> {
     let key = config.key(name);
     with_handle(config, async |redlock| {
@@ -135,7 +135,11 @@ pub(crate) fn force(config: &Config, name: &str, confirm: &ConfirmArgs) -> Resul
         }
         let after = redlock.holders(name).await?;
         print(&after.to_string())?;
-        if after.by_quorum.iter().any(|holder| ids.contains(&id(holder))) {
+        // The nodes that did not reply may have the key too.
+        let no_reply = after.total - after.answered;
+        let may_hold = |holder: &&Holder| holder.nodes + no_reply >= after.needed;
+        let mut remaining = after.by_quorum.iter().chain(after.by_fewer.iter().filter(may_hold));
+        if remaining.any(|holder| ids.contains(&id(holder))) {
             let why = "the lock was not deleted, or its holder has acquired it again";
             return Err(Failure::new(Code::Held, why));
         }
