@@ -117,18 +117,6 @@ async fn a_lease_file_is_private_and_is_deleted_on_release() {
 }
 
 #[tokio::test]
-async fn hold_does_not_overwrite_the_lease_of_a_held_lock() {
-    let host = Host::ready().await;
-    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
-    let path = host.directory.path().join("a.lease");
-    let lease = std::fs::read_to_string(&path).unwrap();
-    let (code, _, err) = host.run(&["hold", "--lease", "a.lease", "b"]).await;
-    assert_eq!(code, 125, "{err}");
-    assert_eq!(std::fs::read_to_string(&path).unwrap(), lease);
-    assert_eq!(host.run(&["hold", "--no-wait", "b"]).await.0, 0);
-}
-
-#[tokio::test]
 #[cfg(target_os = "linux")]
 async fn hold_releases_a_lock_whose_lease_cannot_be_saved() {
     let host = Host::ready().await;
@@ -163,31 +151,6 @@ async fn hold_exits_with_75_if_the_lock_is_held() {
     let (code, _, err) = host.run(&["hold", "--wait", "60ms", "a"]).await;
     assert!(code == 75 && err.ends_with("Use `--wait` to set the timeout"), "{err}");
     assert_eq!(host.run_with(&["release"], &lease).await.0, 0);
-}
-
-#[tokio::test]
-async fn a_lost_lock_is_reported_once_and_its_lease_removed() {
-    let host = Host::ready().await;
-    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
-    for node in host.nodes.nodes() {
-        node.command(&["DEL", "a"]).await.unwrap();
-    }
-    let (code, _, err) = host.run(&["extend", "--lease", "a.lease"]).await;
-    assert!(code == 124 && err.contains("no longer held on a majority of the nodes"), "{err}");
-    assert_eq!(host.run(&["release", "--lease", "a.lease"]).await.0, 124);
-    assert!(!host.directory.path().join("a.lease").exists());
-}
-
-#[tokio::test]
-async fn an_expired_lease_is_reported_as_expired() {
-    let host = Host::ready().await;
-    assert_eq!(host.run(&["hold", "--ttl", "1s", "--lease", "a.lease", "a"]).await, success(""));
-    tokio::time::sleep(Duration::from_millis(1100)).await;
-    for subcommand in ["extend", "release"] {
-        let (code, _, err) = host.run(&[subcommand, "--lease", "a.lease"]).await;
-        assert!(code == 124 && err.contains("was lost: its lease expired"), "{err}");
-    }
-    assert!(!host.directory.path().join("a.lease").exists());
 }
 
 #[tokio::test]
@@ -281,16 +244,6 @@ async fn a_forced_release_requires_confirmation_and_deletes_only_locks() {
     let (code, _, err) = host.run(&["release", "--force", "b", "--yes"]).await;
     assert!(code == 125 && err.contains("This key is not a lock"), "{err}");
     assert_eq!(host.nodes.node(0).get("b").await.unwrap().as_deref(), Some("data"));
-}
-
-#[tokio::test]
-async fn a_forced_release_succeeds_while_one_node_is_down() {
-    let host = Host::ready().await;
-    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
-    host.nodes.node(2).crash().await.unwrap();
-    let (code, out, err) = host.run(&["release", "--force", "a", "--yes"]).await;
-    assert_eq!((code, out.as_str()), (0, "`a`: held by nobody"));
-    assert!(err.contains("not connected") && err.ends_with("is left to expire"), "{err}");
 }
 
 #[tokio::test]
@@ -469,25 +422,6 @@ async fn watch_exits_when_its_output_is_closed() {
     out.read_line(&mut String::new()).unwrap();
     drop(out);
     assert_eq!(watching.wait().unwrap().code(), Some(128 + Signal::SIGPIPE as i32));
-}
-
-#[tokio::test]
-async fn without_a_quorum_commands_exit_with_69_and_keep_the_lease() {
-    let host = Host::ready().await;
-    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
-    for node in &host.nodes.nodes()[1..] {
-        node.crash().await.unwrap();
-    }
-    for args in [
-        &["hold", "--wait", "60ms", "b"][..],
-        &["status", "a"],
-        &["extend", "--lease", "a.lease"],
-        &["release", "--lease", "a.lease"],
-    ] {
-        let (code, _, err) = host.run(args).await;
-        assert!(code == 69 && err.contains("fewer than 2 of 3 nodes are available"), "{err}");
-    }
-    assert!(host.directory.path().join("a.lease").exists());
 }
 
 #[tokio::test]

@@ -24,6 +24,8 @@ mod run;
 #[cfg(target_os = "linux")]
 mod support;
 #[cfg(target_os = "linux")]
+mod tables;
+#[cfg(target_os = "linux")]
 mod thread_limit;
 #[cfg(target_os = "linux")]
 mod tls_proxy;

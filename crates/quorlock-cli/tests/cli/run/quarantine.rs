@@ -1,5 +1,4 @@
-//! Tests the wait for a quarantine, `?quarantine=off`, a `max_ttl` that differs from the nodes', and
-//! the warning about eviction.
+//! Tests the wait for a quarantine, `?quarantine=off`, and the warning about eviction.
 
 use std::process::{Command, Output, Stdio};
 
@@ -51,46 +50,6 @@ fn a_successful_check_with_quarantine_off_gives_cron_nothing_to_email() {
     let report = text(&output);
     assert!(report.starts_with("`report`: succeeded for today"), "{report}");
     assert!(report.contains("`quarantine=off`"), "{report}");
-}
-
-#[test]
-fn commands_that_only_read_accept_another_max_ttl_and_do_not_change_it() {
-    let nodes = Nodes::with(3, "");
-    succeeds(&mut nodes.run(["--once", "today", "report", "--", "true"]));
-    let record = nodes.first_value("quorlock:marker:");
-    for (args, expected) in [
-        ("jobs", "report"),
-        ("history report", "today"),
-        ("locks", ""),
-        ("status", "voting"),
-        ("status --once today report", "succeeded for today"),
-    ] {
-        let report = succeeds(nodes.quorlock(args.split(' ')).env("QUORLOCK_MAX_TTL", "20s"));
-        assert!(report.contains(expected), "{args}: {report}");
-    }
-    assert_eq!(nodes.first_value("quorlock:marker:"), record);
-}
-
-#[test]
-fn a_forced_release_accepts_another_max_ttl_and_does_not_change_it() {
-    let nodes = Nodes::with(3, "");
-    succeeds(&mut nodes.run(["--hold-at-least", "50s", "stuck", "--", "true"]));
-    let record = nodes.first_value("quorlock:marker:");
-    let mut release = nodes.quorlock(["release", "--force", "stuck", "--yes"]);
-    succeeds(release.env("QUORLOCK_MAX_TTL", "20s"));
-    assert_eq!(nodes.first_value("quorlock:marker:"), record);
-    succeeds(&mut nodes.run(["--no-wait", "stuck", "--", "true"]));
-}
-
-#[test]
-fn doctor_reports_another_max_ttl_and_does_not_change_it() {
-    let nodes = Nodes::with(3, "");
-    succeeds(&mut nodes.run(["a", "--", "true"]));
-    let record = nodes.first_value("quorlock:marker:");
-    let output = nodes.quorlock(["doctor"]).env("QUORLOCK_MAX_TTL", "20s").output().unwrap();
-    assert_eq!(output.status.code(), Some(2), "{output:?}");
-    assert!(text(&output).contains("different settings"), "{output:?}");
-    assert_eq!(nodes.first_value("quorlock:marker:"), record);
 }
 
 #[test]
