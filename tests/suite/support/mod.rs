@@ -3,6 +3,7 @@
 //!
 //! Several helpers take a set of nodes as a bit mask, in which bit `i` stands for node `i`.
 
+pub(crate) mod call_kinds;
 pub(crate) mod command_counts;
 pub(crate) mod embedded;
 pub(crate) mod fake_node;

@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use quorlock_testkit::scaled;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::support::call_kinds::{Kind, SECOND_NAME_SUFFIX};
 use crate::support::embedded::cut;
 use crate::support::{MINUTE, MS, SOMEBODY, all_vote, pipes};
 
@@ -26,40 +28,6 @@ const LIMIT: usize = 256;
 
 /// Enough time for a retry with a permit, but too little for one without.
 const FIRST_RETRY: Duration = Duration::from_millis(200);
-
-/// The difference between the names of a call that has two.
-const SECOND_NAME_SUFFIX: &str = ":second";
-
-#[derive(Clone, Copy, Debug)]
-enum Kind {
-    Exclusive,
-    WaitFor(Duration),
-    Fenced,
-    Read,
-    SeveralNames,
-    AnyOf,
-    Leader,
-    Job,
-}
-
-impl Kind {
-    async fn call(self, redlock: &Redlock, name: String) -> Result<(), Error> {
-        let both_names = [name.clone(), format!("{name}{SECOND_NAME_SUFFIX}")];
-        match self {
-            Self::Exclusive => redlock.lock(name).await.map(drop),
-            Self::WaitFor(limit) => redlock.lock(name).wait_for(limit).await.map(drop),
-            Self::Fenced => redlock.lock(name).fenced().await.map(drop),
-            Self::Read => redlock.read(name).await.map(drop),
-            Self::SeveralNames => redlock.lock(both_names).await.map(drop),
-            Self::AnyOf => redlock.any_of(both_names).await.map(drop),
-            Self::Leader => redlock.lead(name, |_| async {}).await,
-            Self::Job => {
-                let work = async { Ok::<(), ()>(()) };
-                redlock.lock(name).run_job("1", work).await.map(drop)
-            }
-        }
-    }
-}
 
 /// An observer that counts how often each call has missed a quorum.
 #[derive(Clone, Default)]
@@ -331,4 +299,23 @@ async fn g7_a_batch_keeps_waiting_beyond_ten_seconds_while_it_is_being_served() 
     service.nodes[0].resume();
     let took = time_to_serve(calls).await;
     assert!(took > 11 * SECOND, "the batch should outlast the usual deadline, but took {took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_a_call_that_is_polled_late_keeps_waiting_while_others_are_being_served() {
+    let mut service = Service::with_full_server().await;
+    let mut late = pin!(service.redlock.lock("late").into_future());
+    // The call misses a quorum, and is last polled during the pause that follows.
+    while service.misses.total() == 0 {
+        timeout(MS, &mut late).await.unwrap_err();
+    }
+    sleep(11 * SECOND).await;
+
+    service.set_round_trip(20 * MS);
+    let mut ahead = service.start(Kind::Exclusive, 3 * LIMIT);
+    sleep(FIRST_RETRY).await;
+    service.set_full(false);
+    let (first, _) = ahead.join_next().await.unwrap().unwrap();
+    first.unwrap();
+    drop(late.await.unwrap());
 }
