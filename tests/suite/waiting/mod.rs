@@ -1,5 +1,6 @@
 //! Waiting for a lock that another client holds.
 
+mod batches;
 mod canceled_waits;
 mod contention;
 mod dead_waiters;

@@ -18,6 +18,7 @@ use crate::job::records::find_success;
 use crate::lock::client::Client;
 use crate::lock::guard::Guard;
 use crate::observe::Event;
+use crate::quorum::message::WhenOverloaded;
 use crate::quorum::spec::LockSpec;
 use crate::resources::{Keys, Resources};
 
@@ -124,8 +125,16 @@ impl RunRequest {
 impl Steps for RunRequest {
     type Skip = Skip;
 
-    async fn look_up(&mut self, _: Stage) -> Result<Option<Skip>, Error> {
-        let found = find_success(&self.client, &self.spec, &self.key, &self.run_id).await?;
+    async fn look_up(&mut self, stage: Stage) -> Result<Option<Skip>, Error> {
+        let when_overloaded = match stage {
+            Stage::BeforeLock => WhenOverloaded::Fail,
+            // The other jobs of a batch must not fail this one, which cannot do without the lookup.
+            // There is only one such lookup for each lock that has been granted.
+            Stage::UnderLock => WhenOverloaded::Send,
+        };
+        let found =
+            find_success(&self.client, &self.spec, &self.key, &self.run_id, when_overloaded)
+                .await?;
         let Some(record) = found else { return Ok(None) };
         self.check_program(&record)?;
         Ok(Some(Skip::AlreadyDone))

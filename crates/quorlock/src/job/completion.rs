@@ -16,7 +16,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::error::invalid_input::{InvalidInput, MAX_LABEL_BYTES};
 use crate::error::{NodeError, NodeErrorKind};
 use crate::quorum::lock_value::LockValue;
-use crate::quorum::message::{Access, NodeRequest, Packed, RECORD_RETRY_PERIOD, Reply, Verb};
+use crate::quorum::message::{
+    Access, NodeRequest, Packed, RECORD_RETRY_PERIOD, Reply, Verb, WhenOverloaded,
+};
 use crate::quorum::node::WakePolicy;
 use crate::quorum::settings::NO_QUORUM_LIMIT;
 use crate::quorum::spec::LockSpec;
@@ -197,9 +199,11 @@ pub(crate) async fn find(
     nodes: &Arc<Nodes>,
     key: &Keys,
     spec: &LockSpec,
+    when_overloaded: WhenOverloaded,
 ) -> Result<Option<Arc<String>>, Vec<NodeError>> {
     let time_limit = spec.time_limit;
-    let Lookup { copies, with, without, failures } = lookup(nodes, key, spec).await;
+    let Lookup { copies, with, without, failures } =
+        lookup(nodes, key, spec, when_overloaded).await;
     let record = copies.into_iter().max_by_key(|it| Success::read(String::new(), it).at);
     match (&record, failures) {
         (Some(record), _) if !without.is_empty() => {
@@ -239,13 +243,19 @@ async fn time_left(
     }
 }
 
-pub(super) async fn lookup(nodes: &Arc<Nodes>, key: &Keys, spec: &LockSpec) -> Lookup {
+pub(super) async fn lookup(
+    nodes: &Arc<Nodes>,
+    key: &Keys,
+    spec: &LockSpec,
+    when_overloaded: WhenOverloaded,
+) -> Lookup {
     let end = saturating_add(nodes.clock.now(), nodes.adaptive_timeout(spec));
     let mut ballot = Ballot::new(nodes);
     let mut copies = Vec::new();
     let mut with = NodeSet::EMPTY;
     let mut without = NodeSet::EMPTY;
     let request = record_request(nodes, Verb::ReadRecord, key, None, spec.time_limit);
+    let request = NodeRequest { when_overloaded, ..request };
     let mut replies = nodes.ask(nodes.all(), request, WakePolicy::Each);
     replies
         .until(end, |index, reply| {
@@ -359,6 +369,7 @@ fn record_request(
         record,
         time_limit,
         asked: nodes.clock.now(),
+        when_overloaded: WhenOverloaded::Fail,
         packed: Packed::default(),
     }
 }
@@ -391,7 +402,7 @@ mod tests {
         let nothing = after(1, Reply::Found(None));
         let lookups = [nothing.clone(), nothing, after(40, found("1 7 a")), None, None];
         plan(&scripted, Verb::ReadRecord, lookups);
-        let record = find(&nodes, &key(), &spec()).await.unwrap();
+        let record = find(&nodes, &key(), &spec(), WhenOverloaded::Fail).await.unwrap();
         assert_eq!(record.unwrap().as_str(), "1 7 a");
         let repaired = |node: &Arc<Scripted>| {
             node.last().filter(|last| last.verb == Verb::WriteRecord).map(|last| last.lock_value())
@@ -404,17 +415,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn finding_no_record_needs_a_quorum_and_waits_for_the_other_nodes() {
         let (nodes, scripted) = nodes(3);
-        assert_eq!(find(&nodes, &key(), &spec()).await.unwrap(), None);
+        assert_eq!(find(&nodes, &key(), &spec(), WhenOverloaded::Fail).await.unwrap(), None);
         let start = nodes.clock.now();
         scripted[2].plan(Verb::ReadRecord, [None]);
-        assert_eq!(find(&nodes, &key(), &spec()).await.unwrap(), None);
+        assert_eq!(find(&nodes, &key(), &spec(), WhenOverloaded::Fail).await.unwrap(), None);
         assert!(
             nodes.clock.now() >= start + spec().time_limit,
             "the lookup waits for the silent node"
         );
         scripted[1]
             .plan(Verb::ReadRecord, [after(1, Reply::Failed(NodeErrorKind::Refused.into()))]);
-        let failures = find(&nodes, &key(), &spec()).await.unwrap_err();
+        let failures = find(&nodes, &key(), &spec(), WhenOverloaded::Fail).await.unwrap_err();
         let kinds: Vec<_> = failures.iter().map(NodeError::kind).collect();
         assert_eq!(kinds, [NodeErrorKind::Refused, NodeErrorKind::NoAnswer]);
         assert!(scripted.iter().all(|node| !node.asked().contains(&Verb::WriteRecord)));

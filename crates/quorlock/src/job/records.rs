@@ -15,6 +15,7 @@ use crate::lock::client::Client;
 use crate::lock::guard::Guard;
 use crate::lock::hold::no_quorum;
 use crate::observe::Event;
+use crate::quorum::message::WhenOverloaded;
 use crate::quorum::repeat::StaleRetry;
 use crate::quorum::spec::LockSpec;
 use crate::resources::{Keys, Resources};
@@ -68,8 +69,9 @@ impl Redlock {
                 |run_id: String| Ok((completion_record_key(&spec.keys, &run_id)?, run_id));
             let run_ids: Result<Vec<_>, InvalidInput> = run_ids.into_iter().map(with_key).collect();
             let run_ids = run_ids?;
-            let lookups =
-                run_ids.iter().map(|(key, run_id)| find_success(&client, &spec, key, run_id));
+            let lookups = run_ids.iter().map(|(key, run_id)| {
+                find_success(&client, &spec, key, run_id, WhenOverloaded::Fail)
+            });
             Ok(try_join_all(lookups).await?.into_iter().flatten().collect())
         }
     }
@@ -191,10 +193,11 @@ pub(crate) async fn find_success(
     spec: &LockSpec,
     key: &Keys,
     run_id: &str,
+    when_overloaded: WhenOverloaded,
 ) -> Result<Option<Success>, Error> {
     client.check_open()?;
     completion::connect_for_lookup(&client.nodes, spec.time_limit).await;
-    let find = || completion::find(&client.nodes, key, spec);
+    let find = || completion::find(&client.nodes, key, spec, when_overloaded);
     let find_again = || async {
         // The record may be on only one node, so give the remaining nodes time to connect too.
         let end = saturating_add(client.nodes.clock.now(), spec.time_limit);

@@ -12,6 +12,7 @@ use futures::future::{BoxFuture, Shared, WeakShared};
 use tokio::runtime::Id;
 #[cfg(feature = "schedule")]
 use tokio::sync::Semaphore;
+use tokio::task::unconstrained;
 use uuid::Uuid;
 
 use crate::error::{Error, NodeError};
@@ -140,9 +141,13 @@ impl Client {
         validity.map_or(Duration::ZERO, |validity| settings.time_limit_for(validity))
     }
 
-    /// Awaits `work`, or returns [`Error::Closed`] if the handle is closed first.
-    pub(crate) async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        self.closing.unless(work).await.ok_or(Error::Closed)
+    /// Awaits one of a call's waits, or returns [`Error::Closed`] if the handle is closed first.
+    ///
+    /// The wait is exempt from tokio's cooperative budget, which lets only 128 timers of a task fire
+    /// per poll. A batch in `join_all` would otherwise poll all of its calls to advance 128 of them.
+    /// `wait` must therefore return to the scheduler by itself, and never include the user's work.
+    pub(crate) async fn unless_closed<T>(&self, wait: impl Future<Output = T>) -> Result<T, Error> {
+        unconstrained(self.closing.unless(wait)).await.ok_or(Error::Closed)
     }
 
     pub(crate) fn statuses(&self) -> Vec<NodeStatus> {

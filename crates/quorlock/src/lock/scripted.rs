@@ -17,7 +17,7 @@ use crate::observe::EventSink;
 use crate::quorum::Nodes;
 use crate::quorum::fencing::Fencing;
 use crate::quorum::lock_value::LockValue;
-use crate::quorum::message::{Access, NodeRequest, Packed, Reply, Verb};
+use crate::quorum::message::{Access, NodeRequest, Packed, Reply, Verb, WhenOverloaded};
 use crate::quorum::node::{Found, HolderId, KeyWatch, Node, ReplyTo, Urgency};
 use crate::quorum::node_status::NodeStatus;
 use crate::quorum::notice::QueueId;
@@ -290,6 +290,7 @@ pub(crate) fn request(verb: Verb) -> NodeRequest {
         time_limit: Duration::from_millis(50),
         asked: SystemClock.now(),
         record: None,
+        when_overloaded: WhenOverloaded::Fail,
         packed: Packed::default(),
     }
 }

@@ -166,6 +166,15 @@ pub enum Fence {
     Lift(u64),
 }
 
+/// What happens to a request if too many others are waiting for the node's reply. A request that
+/// [needs confirmation](Verb::needs_confirmation) is always sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WhenOverloaded {
+    Fail,
+    /// The caller must limit the number of such requests in another way.
+    Send,
+}
+
 /// A request, which is identical for every node in a round.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeRequest {
@@ -178,6 +187,7 @@ pub(crate) struct NodeRequest {
     /// The record to write, for [`Verb::WriteRecord`] and [`Verb::UpdateRecord`].
     pub(crate) record: Option<Arc<String>>,
     pub(crate) time_limit: Duration,
+    pub(crate) when_overloaded: WhenOverloaded,
     /// When the request was created. The `ttl` of a release is measured from this time.
     pub(crate) asked: Instant,
     /// The encoded command, cached because most nodes receive the same bytes.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::quorum::fencing::Fencing;
 use crate::quorum::lock_value::LockValue;
-use crate::quorum::message::{Access, Fence, NodeRequest, Packed, Verb};
+use crate::quorum::message::{Access, Fence, NodeRequest, Packed, Verb, WhenOverloaded};
 use crate::quorum::validity::Validity;
 use crate::resources::Keys;
 
@@ -50,6 +50,7 @@ impl LockSpec {
             time_limit: self.time_limit,
             asked,
             record: None,
+            when_overloaded: WhenOverloaded::Fail,
             packed: Packed::default(),
         }
     }

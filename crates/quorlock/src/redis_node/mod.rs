@@ -42,9 +42,9 @@
 //!    recorded as an *overlap*, during which releases are repeated. See `kill_previous` in
 //!    `connect/handshake.rs`, and `mark_up` in `core/link.rs`.
 //! 4. The pipeline is unbounded, so its users enforce the limits. While `MAX_IN_FLIGHT` requests
-//!    are in flight, only releases and writes of completion records are accepted. The same number
-//!    of inquiries may be in flight. See `refusal` in `core/session.rs`, and `ask` in
-//!    `inquiry/mod.rs`.
+//!    are in flight, only releases, writes of completion records and the lookup that `run_job`
+//!    makes under its lock are accepted. The same number of inquiries may be in flight. See
+//!    `refusal` in `core/session.rs`, and `ask` in `inquiry/mod.rs`.
 //!
 //!    Watching keys is not counted toward either limit. Instead, only the first of the calls that
 //!    wait for a lock does it. Each read costs two commands per key, and a few to subscribe to

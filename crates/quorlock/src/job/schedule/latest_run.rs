@@ -29,7 +29,7 @@ use crate::job::completion::{
 use crate::job::schedule::clock_check::MAX_DIFFERENCE;
 use crate::job::schedule::runs::{Run, Schedule};
 use crate::quorum::Nodes;
-use crate::quorum::message::Verb;
+use crate::quorum::message::{Verb, WhenOverloaded};
 use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
 
@@ -217,7 +217,7 @@ impl LatestRunStore {
     /// Returns the record, if the job has a usable one. Fails if too few nodes reply.
     pub(super) async fn read(&self, now: Timestamp) -> Result<Option<LatestRun>, Vec<NodeError>> {
         connect_for_lookup(&self.nodes, self.spec.time_limit).await;
-        let found = lookup(&self.nodes, &self.key, &self.spec).await;
+        let found = lookup(&self.nodes, &self.key, &self.spec, WhenOverloaded::Fail).await;
         let mut failures = found.failures.unwrap_or_default();
         failures.retain(|error| !is_unusable_key(error));
         if self.nodes.len() - failures.len() < self.nodes.quorum() {

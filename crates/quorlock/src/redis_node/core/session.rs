@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::error::{Failure, NodeError, NodeErrorKind};
-use crate::quorum::message::{NodeRequest, Reply, Verb};
+use crate::quorum::message::{NodeRequest, Reply, Verb, WhenOverloaded};
 use crate::quorum::node::ReplyTo;
 use crate::quorum::node_status::NodeStatus;
 use crate::redis_node::core::connection::{Connection, Opened};
@@ -166,7 +166,10 @@ impl Session {
         {
             return Some(objection);
         }
-        if self.is_full() && !request.verb.needs_confirmation() {
+        if self.is_full()
+            && !request.verb.needs_confirmation()
+            && request.when_overloaded == WhenOverloaded::Fail
+        {
             return Some(NodeErrorKind::Overloaded.into());
         }
         None
