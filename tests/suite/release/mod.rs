@@ -4,6 +4,7 @@ mod basics;
 mod cancellation;
 mod hold_at_least;
 mod lifetimes;
+mod own_thread;
 mod replaced_connections;
 mod shutdown;
 mod takeovers;

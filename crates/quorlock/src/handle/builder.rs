@@ -611,7 +611,7 @@ impl Builder {
     /// which lowers the throughput. A process that forks must build the handle after the fork.
     ///
     /// The thread exits once the last clone and guard have been dropped and every release has been
-    /// sent.
+    /// sent. If a node is unavailable, it stops trying when the lock would have expired there.
     ///
     /// # Errors
     ///
