@@ -12,6 +12,8 @@ mod slow_clients;
 mod slow_credentials;
 mod slow_minority;
 mod slow_nodes;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod socket_options;
 mod temporary_refusals;
 mod tls;
 mod tracking;
