@@ -2,6 +2,7 @@
 //! servers.
 
 mod bootstrap;
+mod crowded_servers;
 mod max_ttl;
 mod node_checks;
 mod node_lists;

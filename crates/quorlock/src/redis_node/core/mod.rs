@@ -35,7 +35,7 @@ use self::eligibility::Step;
 use self::health::{Health, HealthChange};
 use self::last_server::LastServer;
 use self::outbox::Outbox;
-use self::peers::Takeover;
+use self::peers::{OtherClients, Takeover};
 use self::session::Session;
 use crate::error::{Failure, NodeError};
 use crate::observe::{Event, EventSink};
@@ -160,6 +160,8 @@ struct NodeState {
     /// Whether a lock request was sent on an earlier connection.
     has_requested_lock: bool,
     takeover: Takeover,
+    /// What last blocked the takeover, and the time until which it is assumed to persist.
+    takeover_obstacle: Option<(OtherClients, Instant)>,
     /// The server found by the last successful node check. It is kept after the connection closes.
     last_server: Option<Box<LastServer>>,
     /// Whether this client has ever seen evidence that the node lost data. Such a node is not new,

@@ -47,6 +47,35 @@ impl Takeover {
     }
 }
 
+/// Whether other relevant clients are connected to a node, judging by their connection names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OtherClients {
+    None,
+    Connected,
+    /// The server does not reveal which clients are connected.
+    Unknown,
+    /// The server has so many connections that their list exceeds the limit on a reply's size.
+    ListTooLong,
+}
+
+impl OtherClients {
+    /// Returns advice on how to make the node accept a different `max_ttl`, for error messages.
+    pub(crate) fn remedy(self) -> Option<&'static str> {
+        match self {
+            Self::None => None,
+            Self::Connected => Some(
+                "stop the other clients and wait for their locks to expire (\"Change only `max_ttl`\" in docs/maintenance.md)",
+            ),
+            Self::Unknown => Some(
+                "follow \"Stop all clients\" in docs/maintenance.md, because this client cannot see the others with `CLIENT LIST`",
+            ),
+            Self::ListTooLong => Some(
+                "follow \"Stop all clients\" in docs/maintenance.md, because the server has so many connections that its `CLIENT LIST` is too long to read",
+            ),
+        }
+    }
+}
+
 /// The information in another client's connection name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Peer<'a> {

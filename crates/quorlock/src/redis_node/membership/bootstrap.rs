@@ -14,8 +14,9 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::{CONNECT_TIMEOUT, ChangeOutcome, Mode};
 use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::eligibility::Eligibility;
+use crate::redis_node::core::peers::OtherClients;
 use crate::redis_node::membership::monitor::Monitor;
-use crate::redis_node::membership::other_clients::{OtherClients, clients_that_may_hold};
+use crate::redis_node::membership::other_clients::clients_that_may_hold;
 use crate::redis_node::membership::quarantine::{CheckReason, Checker};
 use crate::redis_node::protocol::command;
 use crate::redis_node::protocol::reply::{failure, is_forbidden_in_scripts};
@@ -35,6 +36,8 @@ const GROUP: &str = "a group cannot be bootstrapped, because a new primary looks
 // `NodeErrorKind::InUse` is displayed as "in use", followed by one of these in parentheses.
 const CLIENTS_HIDDEN: &str = "possibly: quorlock cannot see through the proxy or managed service, \
     or lacks the permission for `CLIENT LIST`, so other clients may hold locks";
+const LIST_TOO_LONG: &str = "possibly: the server has so many connections that its `CLIENT LIST` \
+    is too long to read, so other clients may hold locks";
 const KEYS_HIDDEN: &str = "possibly: quorlock cannot see through this managed service, which \
     forbids `INFO` in scripts, so the server may hold locks";
 
@@ -107,6 +110,7 @@ async fn refuse_other_clients(pipeline: &NodePipeline, client_name: &str) -> Res
             Err(in_use("another quorlock client is connected and may hold a lock"))
         }
         OtherClients::Unknown => Err(in_use(CLIENTS_HIDDEN)),
+        OtherClients::ListTooLong => Err(in_use(LIST_TOO_LONG)),
     }
 }
 

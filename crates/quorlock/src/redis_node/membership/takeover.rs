@@ -8,13 +8,16 @@ use crate::quorum::membership::ExpectedMembership;
 use crate::quorum::membership_record::MembershipRecord;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::Connection;
-use crate::redis_node::core::peers::Takeover;
-use crate::redis_node::membership::other_clients::{OtherClients, other_clients};
+use crate::redis_node::core::peers::{OtherClients, Peer, Takeover};
+use crate::redis_node::membership::other_clients::other_clients;
 use crate::redis_node::wire::login::Handshake;
-use crate::runtime::clock::millis;
+use crate::runtime::clock::{millis, saturating_add};
 
 /// Returns whether any other connected client depends on `record`, whose `max_ttl` differs from
 /// this client's.
+///
+/// On a crowded server, a result that blocks the takeover is reused for a while. A result that allows
+/// it is never reused, because an old client may have connected since.
 pub(crate) async fn users_of_record(
     connection: &Connection,
     node: &NodeCore,
@@ -27,11 +30,18 @@ pub(crate) async fn users_of_record(
         return Ok(OtherClients::Unknown);
     }
     let takeover = node.update_takeover(connection, |before| before.max(Takeover::Waiting));
+    if let Some(obstacle) = node.takeover_obstacle() {
+        return Ok(obstacle);
+    }
     let was_restored = takeover == Takeover::Started && !is_expiring(record);
     let to = millis(expected.max_ttl).to_string();
-    let own = &node.client_name;
-    other_clients(&connection.pipeline, own, |peer| peer.blocks_change(from, &to, was_restored))
-        .await
+    let blocks = |peer: Peer<'_>| peer.blocks_change(from, &to, was_restored);
+    let search = other_clients(&connection.pipeline, &node.client_name, blocks).await?;
+    if search.found != OtherClients::None {
+        let until = saturating_add(node.clock.now(), search.pause());
+        node.block_takeover(search.found, until);
+    }
+    Ok(search.found)
 }
 
 /// Returns whether `join.lua` has marked the record for replacement by adding a leading zero to its
