@@ -20,7 +20,9 @@ async fn start() -> Result<ExitCode, Box<dyn Error>> {
         Redlock::builder([std::env::var("QUORLOCK_NODES")?]).program("nightly").build()?;
     let lock = redlock.lock("cron:nightly").max_hold(Duration::from_secs(3600));
     let result = lock.run_job(&date, job(&date)).await;
-    redlock.close(Duration::from_secs(10)).await.ok();
+    if let Err(error) = redlock.close(Duration::from_secs(10)).await {
+        eprintln!("{error}"); // This is harmless, because the keys will expire.
+    }
     match result {
         Ok(JobOutcome::Failed(error)) => return Err(error.into()),
         Ok(_) => {} // The job has succeeded for this date, either now or earlier.

@@ -47,7 +47,9 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     let (received, served, ()) = tokio::join!(signal, server.into_future(), reports);
     tasks.close();
     tasks.wait().await;
-    redlock.close(Duration::from_secs(5)).await.ok();
+    if let Err(error) = redlock.close(Duration::from_secs(5)).await {
+        eprintln!("{error}"); // This is harmless, because the keys will expire.
+    }
     Ok(received.and(served)?)
 }
 

@@ -139,7 +139,7 @@ async fn work_with_guard(redlock: Redlock) -> Result<(), Error> {
 
 /// Follows "Shut down cleanly" in docs/library.md for a task that may be waiting for a lock.
 async fn shut_down(redlock: &Redlock, task: JoinHandle<Result<(), Error>>) -> Result<(), Error> {
-    redlock.close(BOUND).await.expect("every release should be confirmed");
+    drop(redlock.close(Duration::ZERO).await);
     let outcome = task.await.expect("the task should not panic");
     redlock.close(BOUND).await.expect("every release should be confirmed");
     outcome

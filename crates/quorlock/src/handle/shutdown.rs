@@ -54,7 +54,9 @@ impl Redlock {
     /// let job = tokio::spawn(redlock.lock("import").run(std::future::pending::<()>()));
     /// // At shutdown:
     /// job.abort();
-    /// redlock.close(std::time::Duration::from_secs(5)).await?;
+    /// if let Err(error) = redlock.close(std::time::Duration::from_secs(5)).await {
+    ///     eprintln!("{error}"); // This is harmless, because the keys will expire.
+    /// }
     /// assert!(redlock.held_locks().is_empty());
     /// # Ok(()) }
     /// ```
