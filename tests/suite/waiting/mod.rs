@@ -1,6 +1,7 @@
 //! Waiting for a lock that another client holds.
 
 mod batches;
+mod busy_service;
 mod canceled_waits;
 mod contention;
 mod dead_waiters;
