@@ -25,7 +25,7 @@ pub(crate) struct ChildProcess {
 impl ChildProcess {
     pub(crate) fn start(program: &Path, job: &Job) -> Outcome<Self> {
         let mut command = Command::new(program);
-        if matches!(job.load, Load::Arrivals { .. }) {
+        if matches!(job.load, Load::Arrivals(_)) {
             // Whether the rate overloads the client must not depend on the host's number of cores.
             command.env("TOKIO_WORKER_THREADS", "1");
         }

@@ -282,7 +282,7 @@ fn derive(figures: &mut Figures, case: &Case) {
         note(figures, "most_to_fewest", most / fewest);
     }
     // A round without a recovery must count toward the median too.
-    if matches!(case.load, Load::Arrivals { .. }) && !figures.contains_key("recovery_s") {
+    if matches!(case.load, Load::Arrivals(_)) && !figures.contains_key("recovery_s") {
         note(figures, "recovery_s", f64::INFINITY);
     }
 }

@@ -29,9 +29,10 @@ Contenders:
 Method:
   Each contender runs each load in a separate process, on five fresh nodes. The contenders take
   turns within a round, and ratios only compare results from the same round. Every lock has a unique
-  name, except in the `contended` and `network` workloads. A contender without built-in waiting
-  retries after 1 to 5 ms. A contender that hangs or fails is stopped and reported. The `groups`
-  workload uses a Sentinel group or a cluster as the only node, and is skipped without real servers.
+  name, except in the `contended`, `queues`, `network` and `outage` workloads. A contender without
+  built-in waiting retries after 1 to 5 ms. A contender that hangs or fails is stopped and reported.
+  The `groups` workload uses a Sentinel group or a cluster as the only node, and is skipped without
+  real servers.
   The `single` workload uses one server, on which `raw` is a plain SET NX and a release script.
 
   The `network` workload uses three nodes or etcd members behind proxies that add a round trip of 1
@@ -40,7 +41,11 @@ Method:
 
   The `outage` workload starts 5,000 calls per second on one worker thread, and freezes a majority of
   one or three nodes for the first 8 seconds. The libraries keep their default retry delays, and `raw`
-  retries after 50 to 150 ms. A contender that does not recover has `inf` as its time.
+  retries after 50 to 150 ms. A contender that does not recover has `inf` as its time. Names are
+  distinct or drawn at random, and a case with a limit allows only that many calls in progress.
+
+  The `queues` workload measures the CPU time of contended locks, with four tasks for each of 100
+  names. The server's CPU time is the sum of all nodes.
 
 Set QUORLOCK_BACKEND=processes to measure real servers on this host. Output files are written after
 every round, so an interrupted run still leaves results. See docs/alternatives.md for current results.";

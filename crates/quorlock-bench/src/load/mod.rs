@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::arrivals::OUTAGE;
+pub(crate) use self::arrivals::{Arrivals, OUTAGE};
 pub(crate) use self::contended::{Competition, LockKind, ideal};
 use crate::Outcome;
 use crate::contender::by_hand::Raw;
@@ -41,8 +41,8 @@ pub(crate) enum Load {
     Paced { handles: usize },
     /// Two clients take turns on each of `names` locks, and hold it for seconds.
     Waiting { names: usize, is_staggered: bool },
-    /// Calls for uncontended locks arrive at a fixed rate, and share one worker thread.
-    Arrivals { per_second: u32 },
+    /// Calls arrive at a fixed rate, and share one worker thread.
+    Arrivals(Arrivals),
 }
 
 /// The instructions that the parent passes to the child process.
@@ -100,7 +100,7 @@ async fn run_load<C: Contender>(job: &Job, stage: &mut ParentLink) -> Outcome<Fi
         Load::Cycles { tasks, resources } => cycles::run::<C>(job, tasks, resources, stage).await,
         Load::Single { tasks, ref url_query } => single::run(job, tasks, url_query, stage).await,
         Load::Contended(competition) => contended::run::<C>(job, competition, stage).await,
-        Load::Arrivals { per_second } => arrivals::run::<C>(job, per_second, stage).await,
+        Load::Arrivals(arrivals) => arrivals::run::<C>(job, arrivals, stage).await,
         Load::Held { locks } => held::run(job, locks, stage).await,
         Load::Paced { handles } => paced::run::<C>(job, handles, stage).await,
         Load::Waiting { names, is_staggered } => {

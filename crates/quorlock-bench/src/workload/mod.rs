@@ -10,7 +10,7 @@ use clap::value_parser;
 use quorlock_testkit::group::Topology;
 
 use crate::contender::Name;
-use crate::load::{Competition, Load, LockKind, OUTAGE};
+use crate::load::{Arrivals, Competition, Load, LockKind, OUTAGE};
 
 /// The customary size of a Redlock deployment.
 const NODES: usize = 5;
@@ -151,7 +151,7 @@ impl Case {
             Load::Contended(competition) => competition.clients,
             Load::Paced { handles } => handles,
             Load::Waiting { names, .. } => 2 * names,
-            Load::Arrivals { per_second } => per_second as usize * OUTAGE.as_secs() as usize,
+            Load::Arrivals(arrivals) => arrivals.per_second as usize * OUTAGE.as_secs() as usize,
             Load::Held { .. } => 1,
         }
     }
@@ -161,7 +161,7 @@ impl Case {
         match self.load {
             Load::Cycles { resources, .. } => resources,
             Load::Single { .. }
-            | Load::Arrivals { .. }
+            | Load::Arrivals(_)
             | Load::Contended(_)
             | Load::Held { .. }
             | Load::Paced { .. }
@@ -182,7 +182,7 @@ const ONE: Load = Load::Cycles { tasks: 1, resources: 1 };
 pub(crate) fn all(scale: Scale, contention: &Contention) -> Vec<Case> {
     let contended = |scale| contended(scale, contention);
     let network = |scale| network::cases(scale, contention);
-    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 13] = [
+    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 14] = [
         &latency,
         &throughput,
         &single,
@@ -190,6 +190,7 @@ pub(crate) fn all(scale: Scale, contention: &Contention) -> Vec<Case> {
         &outage,
         &fenced,
         &contended,
+        &queues,
         &many,
         &delay,
         &network,
@@ -289,7 +290,7 @@ fn faults(scale: Scale) -> Vec<Case> {
 
 /// Measures how a service with steady arrivals recovers after a majority of its nodes was frozen.
 fn outage(scale: Scale) -> Vec<Case> {
-    let case = |nodes: usize| Case {
+    let case = |nodes: usize, arrivals: Arrivals| Case {
         // The first two figures are plotted, which rules out a time that can be infinite.
         shown: &["failures", "peak_memory_mb", "recovery_s", "calls", "unfinished"],
         nodes,
@@ -297,9 +298,36 @@ fn outage(scale: Scale) -> Vec<Case> {
         default_retry: true,
         window: OUTAGE + Duration::from_secs(if scale.quick { 8 } else { 20 }),
         contenders: vec![Name::Raw, Name::Quorlock, Name::Rslock],
-        ..Case::new("outage", counted(nodes, "node"), Load::Arrivals { per_second: 5_000 }, scale)
+        ..Case::new("outage", outage_name(nodes, arrivals), Load::Arrivals(arrivals), scale)
     };
-    scale.some(&[1, 3], &[3]).into_iter().map(case).collect()
+    let distinct =
+        Arrivals { per_second: 5_000, hold: Duration::from_millis(5), names: None, limit: None };
+    let repeated = Arrivals { names: Some(2_000), ..distinct };
+    let mut cases = Vec::new();
+    for arrivals in [distinct, repeated, repeated.with_advised_limit()] {
+        for nodes in scale.some(&[1, 3], &[3]) {
+            cases.push(case(nodes, arrivals));
+        }
+    }
+    if !scale.quick {
+        let slow = Arrivals { hold: Duration::from_millis(50), ..repeated };
+        // This limit allows at most twice the rate, so even an ideal lock needs as long to recover
+        // as the outage lasted.
+        let window = OUTAGE + Duration::from_secs(30);
+        cases.push(Case { window, ..case(3, slow.with_advised_limit()) });
+    }
+    cases
+}
+
+fn outage_name(nodes: usize, arrivals: Arrivals) -> String {
+    let nodes = counted(nodes, "node");
+    let Some(names) = arrivals.names else { return format!("{nodes}, distinct names") };
+    let hold = arrivals.hold.as_millis();
+    let limit = match arrivals.limit {
+        Some(limit) => format!("limit {limit}"),
+        None => "no limit".to_owned(),
+    };
+    format!("{nodes}, {names} names, hold {hold} ms, {limit}")
 }
 
 /// Compares locks with and without a fencing token.
@@ -345,6 +373,39 @@ fn contended(scale: Scale, options: &Contention) -> Vec<Case> {
             let name = format!("{}, hold {hold} ms", counted(clients, "client"));
             let case = Case::new("contended", name, load, scale).without_floor().with_rivals();
             cases.push(Case { shown, window, ..case });
+        }
+    }
+    cases
+}
+
+/// Measures the CPU time of a lock when many names are contended, so that every call has to queue.
+fn queues(scale: Scale) -> Vec<Case> {
+    const NAMES: usize = 100;
+    const CLIENTS_PER_LOCK: usize = 4;
+    let mut cases = Vec::new();
+    for nodes in scale.some(&[1, 3, NODES], &[3]) {
+        for handles in [1, CLIENTS_PER_LOCK] {
+            let competition = Competition {
+                kind: LockKind::Mutexes { clients_per_lock: CLIENTS_PER_LOCK },
+                clients: NAMES * CLIENTS_PER_LOCK,
+                handles,
+                hold: Duration::from_millis(5),
+            };
+            let name = format!("{}, {}", counted(nodes, "node"), counted(handles, "handle"));
+            cases.push(Case {
+                shown: &[
+                    "client_cpu_per_10k_s",
+                    "server_cpu_per_10k_s",
+                    "holds_per_s",
+                    "executed_per_hand_over",
+                    "gave_up",
+                    "failures",
+                ],
+                nodes,
+                default_retry: true,
+                contenders: vec![Name::Quorlock],
+                ..Case::new("queues", name, Load::Contended(competition), scale)
+            });
         }
     }
     cases

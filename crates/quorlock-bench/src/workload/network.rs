@@ -116,7 +116,7 @@ impl Network {
         match kind {
             LockKind::Mutex => case.with_rivals(),
             LockKind::ReadWrite { .. } => Case { shown: READ_WRITE_FIGURES, ..case },
-            LockKind::Slots { .. } | LockKind::Separate => case,
+            LockKind::Mutexes { .. } | LockKind::Slots { .. } | LockKind::Separate => case,
         }
     }
 
@@ -138,6 +138,7 @@ impl Network {
             LockKind::Mutex => "mutex".to_owned(),
             LockKind::ReadWrite { .. } => "read-write".to_owned(),
             LockKind::Slots { slots } => counted(slots, "slot"),
+            LockKind::Mutexes { .. } => "mutexes".to_owned(),
             LockKind::Separate => "separate locks".to_owned(),
         };
         let (round_trip_ms, hold_ms) = (self.round_trip.as_millis(), hold.as_millis());

@@ -19,6 +19,8 @@ pub(crate) struct Competition {
 pub(crate) enum LockKind {
     /// All clients request the same exclusive lock.
     Mutex,
+    /// Each group of `clients_per_lock` consecutive clients requests its own exclusive lock.
+    Mutexes { clients_per_lock: usize },
     /// `readers` clients request one lock for reading, and the others request it for writing.
     ReadWrite { readers: usize },
     /// All clients request any one of `slots` exclusive locks.
@@ -45,6 +47,7 @@ impl Competition {
     pub(super) fn locks(&self) -> usize {
         match self.kind {
             LockKind::Mutex | LockKind::ReadWrite { .. } => 1,
+            LockKind::Mutexes { clients_per_lock } => self.clients.div_ceil(clients_per_lock),
             LockKind::Slots { slots } => slots,
             LockKind::Separate => self.clients,
         }
@@ -54,6 +57,9 @@ impl Competition {
         match self.kind {
             LockKind::ReadWrite { readers } if client < readers => Request::Read { lock: 0 },
             LockKind::Mutex | LockKind::ReadWrite { .. } => Request::Write { lock: 0 },
+            LockKind::Mutexes { clients_per_lock } => {
+                Request::Write { lock: client / clients_per_lock }
+            }
             LockKind::Slots { .. } => Request::AnySlot,
             LockKind::Separate => Request::Write { lock: client },
         }

@@ -43,8 +43,9 @@ fn holds_per_period(competition: &Competition) -> f64 {
             let periods = writers + usize::from(readers > 0);
             clients as f64 / periods as f64
         }
-        LockKind::Mutex | LockKind::Slots { .. } | LockKind::Separate => {
-            competition.locks().min(clients) as f64
-        }
+        LockKind::Mutex
+        | LockKind::Mutexes { .. }
+        | LockKind::Slots { .. }
+        | LockKind::Separate => competition.locks().min(clients) as f64,
     }
 }

@@ -132,6 +132,7 @@ async fn a_fair_lock_that_hands_over_in_two_round_trips_is_ideal() {
         (READ_WRITE, 80.0 / 3.0),
         (LockKind::Slots { slots: 3 }, 30.0),
         (LockKind::Slots { slots: 32 }, 80.0),
+        (LockKind::Mutexes { clients_per_lock: 4 }, 20.0),
         (LockKind::Separate, 80.0),
     ] {
         let figures = measure_on_network(kind, 2).await;
