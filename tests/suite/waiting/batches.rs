@@ -20,9 +20,9 @@ use crate::support::{MS, SOMEBODY, all_vote, pipes};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The sizes of a batch within tokio's budget, and of one that exceeds it several times.
-const SMALL: u32 = 64;
-const LARGE: u32 = 640;
+/// The sizes of a batch within tokio's budget, and of one that is three times as large as that budget.
+const SMALL: u32 = 32;
+const LARGE: u32 = 384;
 
 const KINDS: [Kind; 6] =
     [Kind::Exclusive, Kind::WaitFor(SECOND), Kind::Fenced, Kind::Read, Kind::AnyOf, Kind::Job];

@@ -141,7 +141,7 @@ impl Client {
         validity.map_or(Duration::ZERO, |validity| settings.time_limit_for(validity))
     }
 
-    /// Awaits one of a call's waits, or returns [`Error::Closed`] if the handle is closed first.
+    /// Awaits a pause or the nodes' replies, or returns [`Error::Closed`] if the handle is closed first.
     ///
     /// The wait is exempt from tokio's cooperative budget, which lets only 128 timers of a task fire
     /// per poll. A batch in `join_all` would otherwise poll all of its calls to advance 128 of them.

@@ -166,10 +166,7 @@ impl Session {
         {
             return Some(objection);
         }
-        if self.is_full()
-            && !request.verb.needs_confirmation()
-            && request.when_overloaded == WhenOverloaded::Fail
-        {
+        if !self.has_room_for(request) {
             return Some(NodeErrorKind::Overloaded.into());
         }
         None
@@ -261,7 +258,7 @@ impl Session {
             "invariant 2: {verb:?}"
         );
         debug_assert!(!verb.needs_confirmation() || release.is_some(), "invariant 3: {verb:?}");
-        debug_assert!(verb.needs_confirmation() || !self.is_full(), "invariant 4: {verb:?}");
+        debug_assert!(self.has_room_for(request), "invariant 4: {verb:?}");
         debug_assert!(verb != Verb::Acquire || may_grant, "invariant 5");
         let form = form.unwrap_or_else(|| Form::first(request, self.plain_release));
         self.time_limit = self.time_limit.max(request.time_limit);
@@ -294,6 +291,12 @@ impl Session {
 
     fn is_full(&self) -> bool {
         self.sent - self.received >= MAX_IN_FLIGHT
+    }
+
+    fn has_room_for(&self, request: &NodeRequest) -> bool {
+        !self.is_full()
+            || request.verb.needs_confirmation()
+            || request.when_overloaded == WhenOverloaded::Send
     }
 
     /// Returns the time until which an older connection may set the keys of `release` again.
