@@ -319,3 +319,27 @@ async fn g7_a_call_that_is_polled_late_keeps_waiting_while_others_are_being_serv
     first.unwrap();
     drop(late.await.unwrap());
 }
+
+#[tokio::test(start_paused = true)]
+async fn g7_a_call_that_is_polled_late_during_its_attempt_without_a_permit_keeps_waiting_too() {
+    let mut service = Service::with_full_server().await;
+    let holders = service.occupy_permits().await;
+    service.set_round_trip(20 * MS);
+    let mut late = pin!(service.redlock.lock("late").into_future());
+    timeout(FIRST_RETRY, &mut late).await.unwrap_err();
+    // The call is last polled when its second attempt has reached the server.
+    let is_attempt = |line: &&String| line.starts_with("SET late ");
+    while service.nodes[0].log().iter().filter(is_attempt).count() < 2 {
+        timeout(5 * MS, &mut late).await.unwrap_err();
+    }
+    drop(holders);
+    service.set_full(false);
+    sleep(11 * SECOND).await;
+
+    service.set_full(true);
+    let ahead = service.start(Kind::Exclusive, 1);
+    sleep(FIRST_RETRY).await;
+    service.set_full(false);
+    time_to_serve(ahead).await;
+    drop(late.await.unwrap());
+}
