@@ -355,3 +355,24 @@ async fn buffers_in_use_are_shrunk_by_the_next_call() {
     assert!(receive(&mut driver, &mut Replies::new()).now_or_never().is_none());
     assert!(driver.awaited.capacity() <= KEPT_REPLIES);
 }
+
+#[tokio::test]
+async fn long_replies_share_the_read_allowance_only_while_they_are_awaited_together() {
+    let text = format!("{}\n", "x".repeat(1023)).repeat(3 << 10);
+    let reply = format!("${}\r\n{text}\r\n", text.len());
+    for (groups, is_accepted) in [(&[1, 1][..], true), (&[2], false)] {
+        let (pipeline, mut driver, mut server, _) = connection(2 * reply.len());
+        let mut replies = Vec::new();
+        for &size in groups {
+            server.write_all(reply.repeat(size).as_bytes()).await.unwrap();
+            let commands = vec![redis::cmd("INFO"); size];
+            let drive = poll_fn(|cx| driver.poll_replies(cx, &mut |_, _| ()));
+            tokio::select! {
+                biased;
+                group = pipeline.ask_all(&commands) => replies.extend(group),
+                _ = drive => {}
+            }
+        }
+        assert_eq!(matches!(replies[..], [Ok(_), Ok(_)]), is_accepted, "{groups:?}");
+    }
+}
