@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorlock::Redlock;
-use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::sleep;
 
@@ -98,13 +98,27 @@ async fn a_blocked_client_pauses_by_the_size_of_the_list_and_then_recovers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_also_pauses_if_the_server_rejects_the_change() {
+    let node = node_with_old_record();
+    let _crowd = crowd(&node, 640).await;
+    node.override_reply("set", Reply::Error("OOM command not allowed".to_owned()));
+    let redlock = client(&node, NEW).await;
+    for _ in 0..15 {
+        let message = refusal(&redlock).await;
+        assert!(message.contains("OOM"), "{message}");
+        sleep(SECOND).await;
+    }
+    assert_eq!(count(&node, "CLIENT LIST"), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_list_beyond_the_limit_is_reported_and_does_not_simplify_the_handshake() {
     let node = node_with_old_record();
     let others = crowd(&node, LIMIT_KIB).await;
     let before = node.accepted();
     let redlock = client(&node, NEW).await;
-    // The first list is part of a handshake, and the second is requested on an open connection.
-    for (lists, wait) in [(1, Duration::ZERO), (2, LONGEST_PAUSE + 5 * SECOND)] {
+    // After the pause, the list closes the open connection, and the next handshake finds out why.
+    for (lists, wait) in [(1, Duration::ZERO), (3, LONGEST_PAUSE + 5 * SECOND)] {
         sleep(wait).await;
         let message = refusal(&redlock).await;
         assert!(message.contains("too long") && message.contains("Stop all clients"), "{message}");
@@ -120,12 +134,14 @@ async fn a_list_beyond_the_limit_is_reported_and_does_not_simplify_the_handshake
 #[tokio::test(start_paused = true)]
 async fn bootstrap_fails_only_while_the_list_is_beyond_the_limit() {
     let node = EmbeddedNode::pipe("node");
-    let mut others = crowd(&node, LIMIT_KIB).await;
+    // A server that has run for a long time would need no bootstrap.
+    node.bounce().unwrap();
+    let mut others = crowd(&node, LIMIT_KIB + 512).await;
     let redlock = client(&node, MINUTE).await;
     let message = bootstrap_failure(&redlock).await.to_string();
     assert!(message.contains("too long"), "{message}");
 
-    others.truncate(others.len() - 4);
+    others.truncate(LIMIT_KIB / LINE_KIB - 4);
     sleep(SECOND).await;
     redlock.bootstrap().await.unwrap();
     assert!(redlock.try_lock("a").await.unwrap().is_some());

@@ -160,8 +160,10 @@ struct NodeState {
     /// Whether a lock request was sent on an earlier connection.
     has_requested_lock: bool,
     takeover: Takeover,
-    /// What last blocked the takeover, and the time until which it is assumed to persist.
-    takeover_obstacle: Option<(OtherClients, Instant)>,
+    /// What last blocked the takeover: other clients, or an error of the server.
+    takeover_obstacle: Option<Result<OtherClients, Failure>>,
+    /// The time until which that obstacle is assumed to persist, even on a new connection.
+    takeover_pause_end: Option<Instant>,
     /// The server found by the last successful node check. It is kept after the connection closes.
     last_server: Option<Box<LastServer>>,
     /// Whether this client has ever seen evidence that the node lost data. Such a node is not new,

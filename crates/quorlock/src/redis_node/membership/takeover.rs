@@ -31,16 +31,14 @@ pub(crate) async fn users_of_record(
     }
     let takeover = node.update_takeover(connection, |before| before.max(Takeover::Waiting));
     if let Some(obstacle) = node.takeover_obstacle() {
-        return Ok(obstacle);
+        return obstacle;
     }
     let was_restored = takeover == Takeover::Started && !is_expiring(record);
     let to = millis(expected.max_ttl).to_string();
     let blocks = |peer: Peer<'_>| peer.blocks_change(from, &to, was_restored);
     let search = other_clients(&connection.pipeline, &node.client_name, blocks).await?;
-    if search.found != OtherClients::None {
-        let until = saturating_add(node.clock.now(), search.pause());
-        node.block_takeover(search.found, until);
-    }
+    let pause_end = saturating_add(node.clock.now(), search.pause());
+    node.note_client_search(search.found, pause_end);
     Ok(search.found)
 }
 
