@@ -31,6 +31,15 @@ impl Observer for ExitSignal {
     }
 }
 
+impl Drop for ExitSignal {
+    /// Fails the test if the sender never reached the thread, which would look like an exit.
+    fn drop(&mut self) {
+        if let Some(sender) = self.0.get_mut().unwrap().take() {
+            let _ = sender.send(());
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Api {
     Async,
