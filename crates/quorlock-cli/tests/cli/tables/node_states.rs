@@ -360,8 +360,11 @@ fn subcommands_report_their_outcome_on_a_crowded_server() {
     let Some(_application) = crowd(&fixture.nodes) else { return };
     check_column(&mut fixture, Crowded);
 
-    // On a new server, `bootstrap` must search the long list of connections for other clients.
+    // These two commands must search the long list of connections for other quorlock clients.
     fixture.reset();
+    fixture.set_membership(Timestamp::UNIX_EPOCH, 4);
+    let starts_change = as_lock_client(OtherMaxTtl, exits(69));
+    assert_eq!(starts_change.check(&mut fixture, "hold -n --ttl 1s free"), None);
     fixture.send(&["DEL", MEMBERSHIP_RECORD]);
     let bootstrapped = exits(0).keys(&["+quorlock:marker:lock:"]).prints("voting");
     assert_eq!(bootstrapped.check(&mut fixture, "bootstrap --yes"), None);
