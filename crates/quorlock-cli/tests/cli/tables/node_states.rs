@@ -296,6 +296,10 @@ fn without_futile_waits(line: &str, state: State) -> String {
 }
 
 fn check_column(fixture: &mut Fixture, state: State) {
+    check_cells(fixture, state, cells(state));
+}
+
+fn check_cells(fixture: &mut Fixture, state: State, cells: impl IntoIterator<Item = Cell>) {
     let lease = fixture.hold(&["held"]);
     let crashes = match state {
         OneDown | MinorityAndOneDown => 1,
@@ -306,7 +310,7 @@ fn check_column(fixture: &mut Fixture, state: State) {
         fixture.crash_one();
     }
     let mut failures = Vec::new();
-    for (line, outcome) in cells(state) {
+    for (line, outcome) in cells {
         prepare(fixture, state, &lease);
         failures.extend(outcome.check(fixture, &without_futile_waits(line, state)));
     }
@@ -351,7 +355,16 @@ fn subcommands_report_their_outcome_with_another_max_ttl() {
 
 #[test]
 fn subcommands_report_their_outcome_during_a_quarantine() {
-    check_column(&mut Fixture::start(3), Quarantined);
+    // Most commands wait to see whether the quarantine ends early, so run them in parallel.
+    const THREADS: usize = 2;
+    std::thread::scope(|scope| {
+        for first in 0..THREADS {
+            scope.spawn(move || {
+                let share = cells(Quarantined).into_iter().skip(first).step_by(THREADS);
+                check_cells(&mut Fixture::start(3), Quarantined, share);
+            });
+        }
+    });
 }
 
 #[test]
