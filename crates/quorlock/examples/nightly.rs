@@ -21,7 +21,7 @@ async fn start() -> Result<ExitCode, Box<dyn Error>> {
     let lock = redlock.lock("cron:nightly").max_hold(Duration::from_secs(3600));
     let result = lock.run_job(&date, job(&date)).await;
     if let Err(error) = redlock.close(Duration::from_secs(10)).await {
-        eprintln!("{error}"); // This is harmless, because the keys will expire.
+        eprintln!("{error}");
     }
     match result {
         Ok(JobOutcome::Failed(error)) => return Err(error.into()),

@@ -48,7 +48,7 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     tasks.close();
     tasks.wait().await;
     if let Err(error) = redlock.close(Duration::from_secs(5)).await {
-        eprintln!("{error}"); // This is harmless, because the keys will expire.
+        eprintln!("{error}");
     }
     Ok(received.and(served)?)
 }
