@@ -2,9 +2,9 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::process::Command;
 
 use super::server::{Server, client_program, query, quorlock, text};
+use crate::environment::isolated;
 
 /// Each prefix, and a similar one to which the user must not get access.
 const PREFIXES: [(&str, &str); 9] = [
@@ -64,7 +64,7 @@ fn acl_command(url: &str, prefix: &str) -> Option<String> {
 fn paste(client: &Path, server: &Server, command: &str) {
     let input = server.path().join("input");
     fs::write(&input, format!("{command}\n")).unwrap();
-    let mut client = Command::new(client);
+    let mut client = isolated(client.to_str().unwrap());
     client.args(["-p", &server.port.to_string()]).stdin(File::open(input).unwrap());
     assert_eq!(text(&client.output().unwrap()), "OK\n", "{command}");
 }
