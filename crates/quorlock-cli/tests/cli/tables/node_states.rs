@@ -231,7 +231,7 @@ fn editing_records(state: State) -> Vec<Cell> {
         ("export backup && cat backup", with_quorum(state, exported.clone().file("+backup"))),
         ("export -", with_quorum(state, exported)),
         ("import backup", imported.clone()),
-        ("import --from-prefix old: - < <(sed 's/\\block:/old:/' backup)", imported),
+        ("import --from-prefix old: - < <(sed '1s/lock:/old:/; s/:lock:/:old:/' backup)", imported),
     ]
 }
 
