@@ -280,7 +280,9 @@ async fn poll_key_owners(shared: Arc<Shared>) {
 async fn apply_actions(shared: Arc<Shared>, mut receiver: mpsc::UnboundedReceiver<Action>) {
     while let Some((target, control)) = receiver.recv().await {
         let message = shared.view.controls.apply(target, control).await;
-        shared.state().message = message;
+        // The script may undo the action while the message is still on the screen.
+        let seconds = shared.view.clock.now().saturating_sub(shared.started).as_secs();
+        shared.state().message = format!("At {seconds} s: {message}");
     }
 }
 

@@ -18,6 +18,8 @@ use crate::client::Log;
 
 /// The names of the clients in the single-server comparison.
 pub(crate) const CLIENTS: [&str; 2] = ["client A", "client B"];
+/// The dashboard's name for any other clients that hold the workers' lock.
+pub(crate) const OTHERS: &str = "others";
 /// The number of events that count as recent. This covers at least half a minute.
 const RECENT: usize = 10_000;
 

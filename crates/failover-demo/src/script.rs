@@ -81,8 +81,8 @@ const STEPS: [Step; 9] = [
     Step {
         name: "restart each node in turn",
         id: "rolling restart under one guard",
-        expected: "a client keeps another lock throughout, and its key is restored on each node; \
-                   the workers continue",
+        expected: "a client keeps another lock, and its key is restored on each node; the workers \
+                   continue, although the demo overlaps two quarantines to save time",
         weight: 6,
         skip_reason: Nodes::reason_not_to_kill,
         play: |demo, slot| Box::pin(steps::rolling_restart(demo, slot)),

@@ -14,7 +14,7 @@ use crate::{
     demo::{Demo, LEDGER, Slot},
     nodes::{Condition, NodeAccess, POLL_INTERVAL},
     options::TTL,
-    record::Record,
+    record::{OTHERS, Record},
 };
 
 /// The longest time for which the lock may be idle while a quorum is available. This allows one TTL
@@ -168,7 +168,7 @@ pub(crate) async fn restart_two(demo: &Demo, slot: Slot) -> Result<String> {
 pub(crate) async fn cut_off(demo: &Demo, slot: Slot) -> Result<String> {
     let proxies = demo.nodes.proxies().await?;
     let urls = proxies.iter().map(Proxy::url).collect();
-    let redlock = NodeAccess { urls, ..demo.access.clone() }.handle("cut-off")?;
+    let redlock = NodeAccess { urls, ..demo.access.clone() }.handle(OTHERS)?;
     let mut holder = demo.client_on(&slot.name("client"), redlock.clone());
     let mut rival = demo.client_on(&slot.name("rival"), redlock.clone());
     let mut held = holder.lock(LEDGER, ACQUIRED_WITHIN).await?;
@@ -254,7 +254,7 @@ async fn check_quorum_loss(
     const ROUND_WITHIN: Duration = TTL;
     let ask = async {
         let asked = Instant::now();
-        let result = rival.lock("vain", WAIT_FOR).await.map(drop);
+        let result = rival.lock("another-lock", WAIT_FOR).await.map(drop);
         (result, asked.elapsed())
     };
     let (lost, (result, took)) = tokio::join!(timeout(LOST_WITHIN, held.lost()), ask);

@@ -1,6 +1,6 @@
 //! Draws one frame of the dashboard: the nodes, the workers' throughput, and a recent timeline.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, iter, time::Duration};
 
 use quorlock_testkit::checker::Hold;
 use ratatui::{
@@ -16,7 +16,7 @@ use crate::{
     nodes::{Condition, Fault},
     options::TTL,
     outcome::{Outcome, Percentiles, handovers},
-    record::CLIENTS,
+    record::{CLIENTS, OTHERS},
 };
 
 /// The key bindings, shown on the last line.
@@ -196,23 +196,45 @@ impl Snapshot {
 
     /// Shows as many outcomes as fit, starting with the latest.
     fn finished_steps(&self, area: Rect, buffer: &mut Buffer) {
-        let over = self.steps.iter().filter_map(|step| Some((step, step.outcome.as_ref()?)));
-        let lines: Vec<Line<'_>> = over
-            .rev()
-            .map(|(step, outcome)| {
-                let color = match outcome {
-                    Outcome::Expected(_) => Color::Green,
-                    Outcome::Unexpected(_) => Color::Red,
-                    Outcome::Skipped(_) => Color::Yellow,
-                };
-                let verdict = Span::styled(outcome.verdict(), color);
-                // A no-break space keeps each number on the same line as its unit.
-                let text = outcome.text().replace(" ms", "\u{a0}ms");
-                Line::from(vec![verdict, format!("  {}: {text}", step.title).into()])
-            })
-            .collect();
-        Paragraph::new(lines).wrap(Wrap { trim: true }).render(area, buffer);
+        let mut free = area;
+        for step in self.steps.iter().rev() {
+            let Some(outcome) = &step.outcome else { continue };
+            let color = match outcome {
+                Outcome::Expected(_) => Color::Green,
+                Outcome::Unexpected(_) => Color::Red,
+                Outcome::Skipped(_) => Color::Yellow,
+            };
+            let verdict = Span::styled(outcome.verdict(), color);
+            // A no-break space keeps each number on the same line as its unit.
+            let text = format!("  {}: {}", step.title, outcome.text().replace(" ms", "\u{a0}ms"));
+            for text in abridgments(&text) {
+                let line = Line::from(vec![verdict.clone(), text.into()]);
+                let paragraph = Paragraph::new(line).wrap(Wrap { trim: true });
+                if let Some(height) = height_within(&paragraph, free) {
+                    paragraph.render(free, buffer);
+                    free.y += height;
+                    free.height -= height;
+                    break;
+                }
+            }
+        }
     }
+}
+
+/// Returns `text`, followed by ever shorter versions of it. Each ends after a whole clause, so that
+/// no number loses its unit.
+fn abridgments(text: &str) -> impl Iterator<Item = String> {
+    let spaces = text.rmatch_indices(' ');
+    let beginnings = spaces.filter_map(|(end, _)| text[..end].strip_suffix([';', ':', '.']));
+    iter::once(text.to_owned()).chain(beginnings.map(|beginning| format!("{beginning}…")))
+}
+
+/// Returns the number of lines that `paragraph` takes in `area`, or `None` if it does not fit.
+fn height_within(paragraph: &Paragraph<'_>, area: Rect) -> Option<u16> {
+    // `Paragraph::line_count` is unstable, so render the text and find the first blank line.
+    let mut scratch = Buffer::empty(Rect::new(0, 0, area.width, area.height + 1));
+    paragraph.render(scratch.area, &mut scratch);
+    (0..=area.height).find(|y| scratch[(0, *y)].symbol() == " ")
 }
 
 /// The number of lines above the lanes: one for the heading, and two for the faults' labels.
@@ -297,7 +319,7 @@ impl Snapshot {
             }
             Lane { name: Line::from(vec![mark, name]), cells }
         };
-        self.workers.iter().map(String::as_str).chain(["others"]).enumerate().map(lane).collect()
+        self.workers.iter().map(String::as_str).chain([OTHERS]).enumerate().map(lane).collect()
     }
 
     /// Returns the lanes of the single-server comparison.
@@ -397,10 +419,10 @@ impl Window {
                 Some((at, condition, text))
                     if *condition == fault.condition && column < *at + 3 =>
                 {
-                    text.push_str(&format!(", {}", fault.node));
+                    text.push_str(&format!(", #{}", fault.node));
                 }
                 _ => {
-                    let text = format!("▾ {} {}", fault.condition, fault.node);
+                    let text = format!("▾ {} #{}", fault.condition, fault.node);
                     labels.push((column, fault.condition, text));
                 }
             }

@@ -99,7 +99,8 @@ fn the_dashboard_handles_keys_and_restores_the_terminal() {
         |words: &str| until(WITHIN, words, || shown.lock().unwrap().contains(words).then_some(()));
     shows("1 of 9: all nodes are healthy");
     keyboard.write_all(b"f").unwrap();
-    shows("node-0 is frozen");
+    // The message starts with its time, because the script may restore the node later.
+    shows(" s: node-0 is frozen");
     keyboard.write_all(b"n").unwrap();
     // Only changed cells are redrawn, so text that overlaps earlier text arrives in fragments.
     shows("healthy:");

@@ -23,7 +23,7 @@ fn snapshot() -> Snapshot {
         token: None,
     };
     let nodes: Vec<String> = names("node", 0..5);
-    let dead = |node| Fault { node, condition: Condition::Dead, from: secs(98), until: None };
+    let dead = |node| Fault { node, condition: Condition::Dead, from: secs(97), until: None };
     let node = |(index, name)| Node {
         name,
         condition: if index > 2 { Condition::Dead } else { Condition::Up },
@@ -83,7 +83,7 @@ fn everything_fits_on_small_and_large_terminals() {
             "  node-4  dead",
             "acquisitions/s",
             "handover",
-            "▾ dead 3, 4",
+            "▾ dead #3, #4",
             "worker-4",
             "others",
             "ok  1 of 9: all is well: 153 acquisitions",
@@ -154,6 +154,20 @@ fn a_long_outcome_is_shown_with_its_unit() {
 }
 
 #[test]
+fn an_outcome_that_does_not_fit_ends_after_a_whole_clause() {
+    for length in 1..20 {
+        let mut snapshot = snapshot();
+        let outcome = "x".repeat(length) + &"; 115 acquisitions".repeat(20);
+        snapshot.steps[0].outcome = Some(Outcome::Expected(outcome));
+        let small = lines(80, 24, &snapshot).join("\n");
+        assert!(small.contains("acquisitions…"), "{small}");
+        let large = lines(120, 40, &snapshot).join("\n");
+        assert_eq!(large.matches("115").count(), 20, "{large}");
+        assert!(!large.contains('…'), "{large}");
+    }
+}
+
+#[test]
 fn two_holders_on_one_redis_are_red() {
     let hold = |client: &str, from, until| Hold {
         client: client.to_owned(),
@@ -218,6 +232,6 @@ fn simultaneous_faults_share_a_label() {
     ];
     let window = Window::until(ms(1999), 8);
     assert_eq!(window.failed(&faults), [1, 1, 0, 0, 0, 2, 2, 2]);
-    let labels = [(0, "▾ frozen 1".to_owned()), (5, "▾ dead 3, 4".to_owned())];
+    let labels = [(0, "▾ frozen #1".to_owned()), (5, "▾ dead #3, #4".to_owned())];
     assert_eq!(window.labels(&faults), labels);
 }
