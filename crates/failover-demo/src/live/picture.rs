@@ -199,14 +199,14 @@ impl Snapshot {
         let mut free = area;
         for step in self.steps.iter().rev() {
             let Some(outcome) = &step.outcome else { continue };
-            let color = match outcome {
-                Outcome::Expected(_) => Color::Green,
-                Outcome::Unexpected(_) => Color::Red,
-                Outcome::Skipped(_) => Color::Yellow,
+            let (color, text) = match outcome {
+                Outcome::Expected(text) => (Color::Green, text),
+                Outcome::Unexpected(text) => (Color::Red, text),
+                Outcome::Skipped(reason) => (Color::Yellow, reason),
             };
             let verdict = Span::styled(outcome.verdict(), color);
             // A no-break space keeps each number on the same line as its unit.
-            let text = format!("  {}: {}", step.title, outcome.text().replace(" ms", "\u{a0}ms"));
+            let text = format!("  {}: {}", step.title, text.replace(" ms", "\u{a0}ms"));
             for text in abridgments(&text) {
                 let line = Line::from(vec![verdict.clone(), text.into()]);
                 let paragraph = Paragraph::new(line).wrap(Wrap { trim: true });

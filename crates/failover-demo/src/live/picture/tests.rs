@@ -168,6 +168,17 @@ fn an_outcome_that_does_not_fit_ends_after_a_whole_clause() {
 }
 
 #[test]
+fn earlier_outcomes_follow_the_latest_and_each_has_one_verdict() {
+    let mut snapshot = snapshot();
+    let reason = "x".repeat(70);
+    snapshot.steps[1].outcome = Some(Outcome::Skipped(reason.clone()));
+    let lines = lines(80, 24, &snapshot);
+    let outcomes: Vec<_> = lines[19..22].iter().map(|line| line.trim_end()).collect();
+    let earlier = "ok  1 of 9: all is well: 153 acquisitions";
+    assert_eq!(outcomes, ["SKIPPED  2 of 9: kill two nodes:", &reason, earlier]);
+}
+
+#[test]
 fn two_holders_on_one_redis_are_red() {
     let hold = |client: &str, from, until| Hold {
         client: client.to_owned(),
