@@ -42,7 +42,8 @@ Method:
   The `outage` workload starts 5,000 calls per second on one worker thread, and freezes a majority of
   one or three nodes for the first 8 seconds. The libraries keep their default retry delays, and `raw`
   retries after 50 to 150 ms. A contender that does not recover has `inf` as its time. Names are
-  distinct or drawn at random, and a case with a limit allows only that many calls in progress.
+  distinct or drawn at random. In a case with a limit, a call needs one of 100 permits to start, and
+  keeps it while it acquires the lock, but for at most 100 ms.
 
   The `queues` workload measures the CPU time of contended locks, with four tasks for each of 100
   names. The server's CPU time is the sum of all nodes.

@@ -2,6 +2,7 @@
 //!
 //! It begins with an outage, and measures how the client works off the resulting backlog.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Job;
 use super::cycles::names;
@@ -22,6 +23,8 @@ use crate::stats::{Figures, note};
 pub(crate) const OUTAGE: Duration = Duration::from_secs(8);
 /// How long a call may wait for its permit and its lock. Only quorlock ever gives up by itself.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a call may keep its permit, as in the library guide.
+const MAX_PERMIT_TIME: Duration = Duration::from_millis(100);
 /// The backlog is gone when no more calls are unfinished than arrive in this time.
 const NORMAL_BACKLOG: Duration = Duration::from_millis(100);
 /// The interval at which the calls that are due are started.
@@ -35,18 +38,14 @@ pub(crate) struct Arrivals {
     pub(crate) hold: Duration,
     /// The number of names from which each call draws one at random, or `None` for distinct names.
     pub(crate) names: Option<u32>,
-    /// The largest number of calls that may be in progress, including their holds.
+    /// The number of permits, if a call needs one to start acquiring its lock.
     pub(crate) limit: Option<usize>,
 }
 
 impl Arrivals {
-    /// Sets the limit that the manual advises: twice the rate times the normal duration of a call,
-    /// and at least 100. With local servers, a call normally takes about as long as its hold.
+    /// Sets the limit that the library guide advises.
     pub(crate) fn with_advised_limit(self) -> Self {
-        const MIN_LIMIT: usize = 100;
-        let normally_in_progress = f64::from(self.per_second) * self.hold.as_secs_f64();
-        let limit = (2.0 * normally_in_progress).round() as usize;
-        Self { limit: Some(limit.max(MIN_LIMIT)), ..self }
+        Self { limit: Some(100), ..self }
     }
 
     /// Chooses the resources that the call with this number locks.
@@ -121,8 +120,7 @@ async fn measure<F: Future<Output = Outcome> + Send + 'static>(
     Ok((figures, last_error.map(|error| error.to_string())))
 }
 
-/// Acquires, holds and releases one lock, while it holds one of `permits` if there is a limit. The
-/// call fails only if it does not get the lock.
+/// Acquires, holds and releases one lock. The call fails only if it does not get the lock.
 async fn call(
     mut client: impl Client,
     resources: Vec<String>,
@@ -131,24 +129,37 @@ async fn call(
     due: Instant,
 ) -> Outcome {
     let deadline = due + CALL_TIMEOUT;
-    let permit = match &permits {
-        Some(permits) => Some(timeout_at(deadline, permits.acquire()).await??),
-        None => None,
-    };
-    timeout_at(deadline, client.acquire(&resources)).await??;
+    timeout_at(deadline, acquire(&mut client, &resources, permits.as_deref())).await??;
     sleep(hold).await;
     // Not every contender reports a failed release, and the work is done either way.
     drop(client.release().await);
-    drop(permit);
     client.settle().await;
     Ok(())
+}
+
+/// Acquires a lock. If there is a limit, the call first waits for one of `permits`, and keeps it
+/// until it has the lock or [`MAX_PERMIT_TIME`] has passed.
+async fn acquire(
+    client: &mut impl Client,
+    resources: &[String],
+    permits: Option<&Semaphore>,
+) -> Outcome {
+    let Some(permits) = permits else { return client.acquire(resources).await };
+    let permit = permits.acquire().await?;
+    let mut acquisition = pin!(client.acquire(resources));
+    if let Ok(outcome) = timeout(MAX_PERMIT_TIME, &mut acquisition).await {
+        return outcome;
+    }
+    // This lock is busy or stuck, so let the calls for other locks go ahead.
+    drop(permit);
+    acquisition.await
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
-    use futures::future::join_all;
+    use futures::future::try_join;
     use tokio::time::sleep_until;
 
     use super::*;
@@ -156,24 +167,17 @@ mod tests {
     const DISTINCT: Arrivals =
         Arrivals { per_second: 5_000, hold: Duration::ZERO, names: None, limit: None };
 
-    /// A client that gets every lock immediately.
-    struct AlwaysFree;
+    /// A client that gets every lock after this delay.
+    struct Delayed(Duration);
 
-    impl Client for AlwaysFree {
+    impl Client for Delayed {
         async fn acquire(&mut self, _resources: &[String]) -> Outcome {
+            sleep(self.0).await;
             Ok(())
         }
 
         async fn release(&mut self) -> Outcome {
             Ok(())
-        }
-    }
-
-    #[test]
-    fn the_advised_limit_is_twice_the_calls_in_progress_and_at_least_100() {
-        for (milliseconds, limit) in [(5, 100), (50, 500)] {
-            let arrivals = Arrivals { hold: Duration::from_millis(milliseconds), ..DISTINCT };
-            assert_eq!(arrivals.with_advised_limit().limit, Some(limit), "{arrivals:?}");
         }
     }
 
@@ -187,17 +191,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_limit_covers_the_hold_and_the_wait_for_a_permit_times_out() {
-        // Each permit serves two calls before the others time out.
-        let hold = CALL_TIMEOUT * 3 / 4;
-        for (limit, expected) in [(None, 10), (Some(3), 6)] {
+    async fn a_call_keeps_its_permit_only_while_it_acquires_and_for_at_most_100_ms() {
+        let hold = Duration::from_secs(1);
+        for (limit, delay_ms, second_start_ms) in
+            [(None, 30, 0), (Some(1), 30, 30), (Some(1), 500, 100)]
+        {
             let permits = limit.map(|limit| Arc::new(Semaphore::new(limit)));
+            let delay = Duration::from_millis(delay_ms);
             let due = Instant::now();
-            let calls = (0..10).map(|_| call(AlwaysFree, Vec::new(), hold, permits.clone(), due));
-            let outcomes = join_all(calls).await;
-            let served = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
-            assert_eq!(served, expected, "{limit:?}");
+            let start = || call(Delayed(delay), Vec::new(), hold, permits.clone(), due);
+            try_join(start(), start()).await.unwrap();
+            let expected = Duration::from_millis(second_start_ms) + delay + hold;
+            assert_eq!(due.elapsed(), expected, "{limit:?}, {delay:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_for_a_permit_times_out() {
+        let permits = Some(Arc::new(Semaphore::new(0)));
+        let due = Instant::now();
+        let outcome = call(Delayed(Duration::ZERO), Vec::new(), Duration::ZERO, permits, due).await;
+        assert!(outcome.is_err());
+        assert_eq!(due.elapsed(), CALL_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]

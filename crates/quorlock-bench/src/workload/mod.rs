@@ -311,10 +311,7 @@ fn outage(scale: Scale) -> Vec<Case> {
     }
     if !scale.quick {
         let slow = Arrivals { hold: Duration::from_millis(50), ..repeated };
-        // This limit allows at most twice the rate, so even an ideal lock needs as long to recover
-        // as the outage lasted.
-        let window = OUTAGE + Duration::from_secs(30);
-        cases.push(Case { window, ..case(3, slow.with_advised_limit()) });
+        cases.push(case(3, slow.with_advised_limit()));
     }
     cases
 }
