@@ -3,6 +3,8 @@
 //! All lifetimes are several hours, so that nothing expires on a busy host. They also differ, so
 //! that a key's expiry shows who has set it: the fixture's keys last for one hour, the CLI's TTL is
 //! two, and `max_ttl` is three.
+//!
+//! The key prefix is `[lock]:`, which does not match itself if a command uses it as a glob pattern.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,7 +19,7 @@ use super::snapshot::{HOUR_MS, OWN_KEYS, Snapshot};
 use crate::environment::isolated;
 use crate::support::{Nodes, zone_with};
 
-pub(super) const MEMBERSHIP_RECORD: &str = "quorlock:marker:lock:";
+pub(super) const MEMBERSHIP_RECORD: &str = "quorlock:marker:[lock]:";
 /// The lock value of a client whose lease the tests do not have.
 pub(super) const OTHER_HOLDER: &str =
     "11111111-1111-4111-8111-111111111111:22222222222222222222222222222222";
@@ -41,7 +43,7 @@ pub(super) struct Lease {
 
 impl Fixture {
     pub(super) fn start(size: usize) -> Self {
-        let nodes = Nodes::with(size, "lock:");
+        let nodes = Nodes::with(size, "[lock]:");
         let mut connections = Vec::new();
         let mut records = Vec::new();
         for url in nodes.urls().split(',') {
@@ -101,21 +103,21 @@ impl Fixture {
     pub(super) fn hold(&mut self, names: &[&str]) -> Lease {
         let output = self.run(&format!("hold {}", names.join(" ")));
         assert!(output.status.success(), "{output:?}");
-        let key = format!("lock:{}", names[0]);
+        let key = format!("[lock]:{}", names[0]);
         let lock_value = self.connections.iter_mut().find_map(|node| node.get(&key).unwrap());
         let json = serde_json::from_slice(&output.stdout).unwrap();
         Lease { json, lock_value: lock_value.unwrap() }
     }
 
     pub(super) fn add_lock(&mut self, name: &str, lock_value: &str) {
-        self.add_key("SET", &format!("lock:{name}"), &[lock_value]);
+        self.add_key("SET", &format!("[lock]:{name}"), &[lock_value]);
     }
 
     /// Adds a job whose program `touch` has succeeded for the run ID `1`.
     pub(super) fn add_success(&mut self, name: &str) {
         self.add_attempt(name, "ok:0");
         let record = format!("1 {} web-1\ttouch", Timestamp::now().as_millisecond());
-        self.add_key("SET", &format!("quorlock:done:lock:{name} 1"), &[&record]);
+        self.add_key("SET", &format!("quorlock:done:[lock]:{name} 1"), &[&record]);
     }
 
     /// Adds a job that has failed for the run ID `1`.
@@ -145,7 +147,7 @@ impl Fixture {
         // Without `-s KILL`, a command that hangs would have the status of a lost lock.
         let mut command = isolated("timeout");
         command.args(["-s", "KILL", "60", "bash", "-o", "pipefail", "-c", &script]);
-        command.envs(self.nodes.settings()).env("QUORLOCK_PREFIX", "lock:");
+        command.envs(self.nodes.settings()).env("QUORLOCK_PREFIX", "[lock]:");
         command.env("QUORLOCK_TTL", "2h").env("QUORLOCK_MAX_TTL", "3h");
         command.env("TZ", zone_with(12, Timestamp::now()));
         command.current_dir(&self.directory).stdin(Stdio::null()).output().unwrap()
@@ -154,8 +156,12 @@ impl Fixture {
     fn add_attempt(&mut self, name: &str, end: &str) {
         let now = Timestamp::now().as_millisecond();
         let entry = format!("1\tat={now}000\tclient=a\tpid=7\tlabel=web-1\trun=1\tend={end}\tms=7");
-        self.add_key("ZADD", &format!("quorlock:history:lock:{name}"), &[&now.to_string(), &entry]);
-        self.add_key("ZADD", "quorlock:jobs:lock:", &[&(now + HOUR_MS).to_string(), name]);
+        self.add_key(
+            "ZADD",
+            &format!("quorlock:history:[lock]:{name}"),
+            &[&now.to_string(), &entry],
+        );
+        self.add_key("ZADD", "quorlock:jobs:[lock]:", &[&(now + HOUR_MS).to_string(), name]);
     }
 
     fn add_key(&mut self, command: &str, key: &str, args: &[&str]) {

@@ -45,7 +45,7 @@ fn cells(state: State) -> Vec<(&'static str, Outcome)> {
     };
     let acquired = match state {
         Directory => exits(125),
-        _ => exits(0).keys(&["+lock:free 2h"]).file("+lease"),
+        _ => exits(0).keys(&["+[lock]:free 2h"]).file("+lease"),
     };
     let from_stdin = |if_held: Outcome, if_lost: Outcome| match state {
         Absent | Directory => exits(125),
@@ -58,8 +58,8 @@ fn cells(state: State) -> Vec<(&'static str, Outcome)> {
         Absent | Directory | ReadOnly => exits(125).prints("cannot open lease"),
         _ => from_stdin(if_held, if_lost),
     };
-    let extended = || exits(0).keys(&["=lock:held 2h"]);
-    let released = || exits(0).keys(&["-lock:held"]);
+    let extended = || exits(0).keys(&["=[lock]:held 2h"]);
+    let released = || exits(0).keys(&["-[lock]:held"]);
     vec![
         ("hold -n --lease lease free", hold(acquired)),
         ("hold -n --lease lease busy", hold(exits(75))),

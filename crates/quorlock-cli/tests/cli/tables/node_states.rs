@@ -33,8 +33,8 @@ enum State {
 /// A command line, and its outcome in one state.
 type Cell = (&'static str, Outcome);
 
-const BACKUP: &str = r#"{"quorlock_export":1,"prefix":"lock:"}
-{"key":"quorlock:done:lock:old 1","expires_at_ms":null,"value":"1 500 web-1\ttouch"}
+const BACKUP: &str = r#"{"quorlock_export":1,"prefix":"[lock]:"}
+{"key":"quorlock:done:[lock]:old 1","expires_at_ms":null,"value":"1 500 web-1\ttouch"}
 {"count":1}
 "#;
 
@@ -60,7 +60,7 @@ fn with_quorum(state: State, outcome: Outcome) -> Outcome {
 /// nodes' value, by giving the membership record an expiry of twice that value.
 fn as_lock_client(state: State, outcome: Outcome) -> Outcome {
     match state {
-        OtherMaxTtl => outcome.keys_on_quorum(&["+quorlock:marker:lock: 8h"]),
+        OtherMaxTtl => outcome.keys_on_quorum(&["+quorlock:marker:[lock]: 8h"]),
         _ => outcome,
     }
 }
@@ -75,11 +75,11 @@ fn acquiring(state: State) -> Vec<Cell> {
         _ => if_free(exits(75)),
     };
     let attempts = |status: i32, name: &str, hours: u32| {
-        let history = format!("+quorlock:history:lock:{name} {hours}h");
-        let list = format!("+quorlock:jobs:lock: {hours}h");
+        let history = format!("+quorlock:history:[lock]:{name} {hours}h");
+        let list = format!("+quorlock:jobs:[lock]: {hours}h");
         exits(status).keys_on_quorum(&[&history, &list])
     };
-    let counter = "+quorlock:fence:lock:free 24h";
+    let counter = "+quorlock:fence:[lock]:free 24h";
     let runs = |name: &str| attempts(0, name, 840).file("+ran");
     vec![
         ("run -n free -- touch ran", if_free(runs("free"))),
@@ -89,36 +89,39 @@ fn acquiring(state: State) -> Vec<Cell> {
             "run -n --fenced --hold-at-least 1h free -- touch ran",
             match state {
                 TwoDown => exits(69).may_change(&[counter]),
-                _ => if_free(runs("free").keys_on_quorum(&["+lock:free 1h", counter])),
+                _ => if_free(runs("free").keys_on_quorum(&["+[lock]:free 1h", counter])),
             },
         ),
         (
             "run -n --once 1 free -- touch ran",
-            if_free(runs("free").keys_on_quorum(&["+quorlock:done:lock:free 1 840h"])),
+            if_free(runs("free").keys_on_quorum(&["+quorlock:done:[lock]:free 1 840h"])),
         ),
         ("run -n --once 1 free -- false", if_free(attempts(1, "free", 840))),
         (
             "run -n --schedule 06:00 free -- touch ran",
             if_free(
                 attempts(0, "free", 858)
-                    .keys_on_quorum(&["+quorlock:done:lock:free DATE 840h"])
+                    .keys_on_quorum(&["+quorlock:done:[lock]:free DATE 840h"])
                     .file("+ran"),
             ),
         ),
-        ("hold -n free", if_free(exits(0).keys_on_quorum(&["+lock:free 2h"]).prints("[\"free\"]"))),
+        (
+            "hold -n free",
+            if_free(exits(0).keys_on_quorum(&["+[lock]:free 2h"]).prints("[\"free\"]")),
+        ),
         (
             "hold -n --lease new held",
-            if_held(exits(0).keys_on_quorum(&["+lock:held 2h"]).file("+new")),
+            if_held(exits(0).keys_on_quorum(&["+[lock]:held 2h"]).file("+new")),
         ),
     ]
 }
 
 fn using_leases(state: State) -> Vec<Cell> {
     let no_quorum = || exits(69).prints("fewer than 2 of 3 nodes are available");
-    let extended = exits(0).keys_on_quorum(&["=lock:held 2h"]);
+    let extended = exits(0).keys_on_quorum(&["=[lock]:held 2h"]);
     let extend = |success: Outcome| match state {
-        Minority => exits(124).may_change(&["-lock:held"]),
-        TwoDown | MinorityAndOneDown => no_quorum().may_change(&["=lock:held 2h"]),
+        Minority => exits(124).may_change(&["-[lock]:held"]),
+        TwoDown | MinorityAndOneDown => no_quorum().may_change(&["=[lock]:held 2h"]),
         _ => as_lock_client(state, success),
     };
     vec![
@@ -127,17 +130,19 @@ fn using_leases(state: State) -> Vec<Cell> {
         (
             "release --lease lease",
             match state {
-                Minority => exits(124).keys(&["-lock:held"]).file("-lease"),
-                TwoDown | MinorityAndOneDown => no_quorum().keys(&["-lock:held"]),
-                _ => as_lock_client(state, exits(0).keys_on_quorum(&["-lock:held"]).file("-lease")),
+                Minority => exits(124).keys(&["-[lock]:held"]).file("-lease"),
+                TwoDown | MinorityAndOneDown => no_quorum().keys(&["-[lock]:held"]),
+                _ => {
+                    as_lock_client(state, exits(0).keys_on_quorum(&["-[lock]:held"]).file("-lease"))
+                }
             },
         ),
         (
             "release --force held --yes",
             match state {
                 TwoDown => exits(69),
-                OneDown => exits(0).keys(&["-lock:held"]).prints("is left to expire"),
-                _ => exits(0).keys(&["-lock:held"]).prints("`held`: held by nobody\n"),
+                OneDown => exits(0).keys(&["-[lock]:held"]).prints("is left to expire"),
+                _ => exits(0).keys(&["-[lock]:held"]).prints("`held`: held by nobody\n"),
             },
         ),
         ("release --force held", with_quorum(state, exits(125).prints("Pass --yes"))),
@@ -199,7 +204,7 @@ fn showing_jobs(state: State) -> Vec<Cell> {
 /// One copy of a completion record proves a success, and a lookup copies it to the other nodes.
 fn finding_successes(state: State) -> Vec<Cell> {
     let found = match state {
-        Minority | MinorityAndOneDown => exits(0).keys_on_one(&["+quorlock:done:lock:good 1 1h"]),
+        Minority | MinorityAndOneDown => exits(0).keys_on_one(&["+quorlock:done:[lock]:good 1 1h"]),
         _ => exits(0),
     };
     vec![
@@ -213,25 +218,25 @@ fn editing_records(state: State) -> Vec<Cell> {
         OneDown | TwoDown | MinorityAndOneDown => exits(69),
         _ => exits(status),
     };
-    let forgotten = with_every_node(0).keys(&["-quorlock:history:lock:good"]);
-    let exported = exits(0).prints("done:lock:good 1").prints("history:lock:bad");
-    let exported = exported.omits("lock:held").omits("marker").omits("app:");
-    let imported = with_every_node(0).keys(&["+quorlock:done:lock:old 1"]);
+    let forgotten = with_every_node(0).keys(&["-quorlock:history:[lock]:good"]);
+    let exported = exits(0).prints("done:[lock]:good 1").prints("history:[lock]:bad");
+    let exported = exported.omits("[lock]:held").omits("marker").omits("app:");
+    let imported = with_every_node(0).keys(&["+quorlock:done:[lock]:old 1"]);
     vec![
         (
             "history --forget good",
             match state {
                 Minority | MinorityAndOneDown => {
-                    forgotten.keys_on_one(&["+quorlock:jobs:lock: 1h"])
+                    forgotten.keys_on_one(&["+quorlock:jobs:[lock]: 1h"])
                 }
-                _ => forgotten.keys(&["+quorlock:jobs:lock: 1h"]),
+                _ => forgotten.keys(&["+quorlock:jobs:[lock]: 1h"]),
             },
         ),
         ("history --forget free", with_every_node(1)),
         ("export backup && cat backup", with_quorum(state, exported.clone().file("+backup"))),
         ("export -", with_quorum(state, exported)),
         ("import backup", imported.clone()),
-        ("import --from-prefix old: - < <(sed '1s/lock:/old:/; s/:lock:/:old:/' backup)", imported),
+        (r"import --from-prefix old: - < <(sed 's/\[lock]:/old:/' backup)", imported),
     ]
 }
 
@@ -379,6 +384,6 @@ fn subcommands_report_their_outcome_on_a_crowded_server() {
     let starts_change = as_lock_client(OtherMaxTtl, exits(69));
     assert_eq!(starts_change.check(&mut fixture, "hold -n --ttl 1s free"), None);
     fixture.send(&["DEL", MEMBERSHIP_RECORD]);
-    let bootstrapped = exits(0).keys(&["+quorlock:marker:lock:"]).prints("voting");
+    let bootstrapped = exits(0).keys(&["+quorlock:marker:[lock]:"]).prints("voting");
     assert_eq!(bootstrapped.check(&mut fixture, "bootstrap --yes"), None);
 }

@@ -26,9 +26,9 @@ fn cells(other: &str) -> Vec<(Problem, &'static str, Outcome)> {
     let quoted = format!("`{other}`");
     let in_json = format!("\"name\":\"{other}\"");
     let held = format!("{quoted}: held by client 1111");
-    let acquired = format!("+lock:{other} 2h");
-    let history = format!("+quorlock:history:lock:{other} 840h");
-    let recorded = ["+quorlock:history:lock:good 840h", &history, "+quorlock:jobs:lock: 840h"];
+    let acquired = format!("+[lock]:{other} 2h");
+    let history = format!("+quorlock:history:[lock]:{other} 840h");
+    let recorded = ["+quorlock:history:[lock]:good 840h", &history, "+quorlock:jobs:[lock]: 840h"];
     let ran = exits(0).keys(&recorded).file("+ran");
     let both_verdicts = exits(1).prints("`good`: succeeded for 1").prints(&quoted);
     vec![
@@ -37,9 +37,9 @@ fn cells(other: &str) -> Vec<(Problem, &'static str, Outcome)> {
         (Held, "run -n --at-most 2 NAMES -- touch ran", ran.clone()),
         (Failed, "run -n NAMES -- touch ran", ran),
         (Held, "hold -n --lease new NAMES", exits(75)),
-        (Failed, "hold -n NAMES", exits(0).keys(&["+lock:good 2h", &acquired])),
-        (Lost, "extend --lease lease", exits(124).keys(&["-lock:good"])),
-        (Lost, "release --lease lease", exits(124).keys(&["-lock:good"]).file("-lease")),
+        (Failed, "hold -n NAMES", exits(0).keys(&["+[lock]:good 2h", &acquired])),
+        (Lost, "extend --lease lease", exits(124).keys(&["-[lock]:good"])),
+        (Lost, "release --lease lease", exits(124).keys(&["-[lock]:good"]).file("-lease")),
         (Held, "release --yes --force NAMES", exits(125)),
         (Held, "status NAMES", exits(0).prints("`good`: held by nobody").prints(&held)),
         (Failed, "status --once 1 NAMES", both_verdicts.clone()),
@@ -73,7 +73,7 @@ fn prepare(fixture: &mut Fixture, problem: Problem, other: &str, names: &[&str])
         Failed => fixture.add_failure(other),
         Damaged => {
             fixture.add_failure(other);
-            fixture.send(&["SET", &format!("quorlock:history:lock:{other}"), "text"]);
+            fixture.send(&["SET", &format!("quorlock:history:[lock]:{other}"), "text"]);
         }
         Unknown => {}
     }
