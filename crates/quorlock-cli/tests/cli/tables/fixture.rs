@@ -99,6 +99,14 @@ impl Fixture {
         }
     }
 
+    /// Replaces `key` on one node with the key that `command` creates.
+    pub(super) fn replace_key(&mut self, index: usize, command: &str, key: &str, args: &[&str]) {
+        let node = &mut self.connections[index];
+        Cmd::del(key).exec(node).unwrap();
+        Cmd::new().arg(command).arg(key).arg(args).exec(node).unwrap();
+        Cmd::pexpire(key, HOUR_MS).exec(node).unwrap();
+    }
+
     /// Acquires a lock with `quorlock hold`.
     pub(super) fn hold(&mut self, names: &[&str]) -> Lease {
         let output = self.run(&format!("hold {}", names.join(" ")));

@@ -6,10 +6,11 @@
 use jiff::Timestamp;
 
 use self::State::{
-    Crowded, Healthy, Minority, MinorityAndOneDown, OneDown, OtherMaxTtl, Quarantined, TwoDown,
+    Conflicting, Crowded, Damaged, Healthy, Minority, MinorityAndOneDown, OneDown, OtherMaxTtl,
+    Quarantined, TwoDown,
 };
 use super::crowd::crowd;
-use super::fixture::{Fixture, Lease, MEMBERSHIP_RECORD};
+use super::fixture::{Fixture, Lease, MEMBERSHIP_RECORD, OTHER_HOLDER};
 use super::outcome::{Outcome, assert_no_failures, exits};
 use super::subcommands;
 
@@ -23,6 +24,10 @@ enum State {
     Minority,
     /// The first node has the keys, the second lacks them, and the third is down.
     MinorityAndOneDown,
+    /// The nodes have different completion records, and another client has the lock on the first.
+    Conflicting,
+    /// On the first node, the completion records and the history of `good` have the wrong type.
+    Damaged,
     /// The nodes have recorded a `max_ttl` of four hours.
     OtherMaxTtl,
     Quarantined,
@@ -37,6 +42,10 @@ const BACKUP: &str = r#"{"quorlock_export":1,"prefix":"[lock]:"}
 {"key":"quorlock:done:[lock]:old 1","expires_at_ms":null,"value":"1 500 web-1\ttouch"}
 {"count":1}
 "#;
+
+const GOOD_RECORD: &str = "quorlock:done:[lock]:good 1";
+/// The key of the completion record in [`BACKUP`].
+const IMPORTED_RECORD: &str = "quorlock:done:[lock]:old 1";
 
 fn cells(state: State) -> Vec<Cell> {
     let groups = [
@@ -187,14 +196,19 @@ fn showing_locks(state: State) -> Vec<Cell> {
 }
 
 fn showing_jobs(state: State) -> Vec<Cell> {
+    // A damaged history is reported, and the other nodes' copies are still shown.
+    let reads_good = || match state {
+        Damaged => exits(125).prints("the history of `good` has an entry that cannot be parsed"),
+        _ => exits(0),
+    };
     let cells = [
         ("status --once 1 bad", exits(1)),
         ("status --schedule 06:00 --grace 7h good", exits(1)),
-        ("jobs", exits(0).prints("good").prints("bad")),
-        ("jobs --json --failed", exits(0).prints("\"bad\"").omits("good")),
+        ("jobs", reads_good().prints("good").prints("bad")),
+        ("jobs --json --failed", reads_good().prints("\"bad\"").omits("\"good\"")),
         ("jobs --prometheus", exits(0).prints("quorlock_history_jobs 2\n")),
         ("jobs free", exits(1)),
-        ("history good", exits(0).prints("succeeded")),
+        ("history good", reads_good().prints("succeeded")),
         ("history --json bad", exits(0).prints("\"outcome\":\"failed\"")),
         ("history free", exits(1)),
     ];
@@ -207,8 +221,9 @@ fn finding_successes(state: State) -> Vec<Cell> {
         Minority | MinorityAndOneDown => exits(0).keys_on_one(&["+quorlock:done:[lock]:good 1 1h"]),
         _ => exits(0),
     };
+    let shown = found.clone().prints("succeeded for 1").prints("web-1").omits("outdated");
     vec![
-        ("status --once 1 good", with_quorum(state, found.clone().prints("succeeded for 1"))),
+        ("status --once 1 good", with_quorum(state, shown)),
         ("run --once 1 good -- touch ran", as_lock_client(state, found)),
     ]
 }
@@ -221,7 +236,20 @@ fn editing_records(state: State) -> Vec<Cell> {
     let forgotten = with_every_node(0).keys(&["-quorlock:history:[lock]:good"]);
     let exported = exits(0).prints("done:[lock]:good 1").prints("history:[lock]:bad");
     let exported = exported.omits("[lock]:held").omits("marker").omits("app:");
-    let imported = with_every_node(0).keys(&["+quorlock:done:[lock]:old 1"]);
+    let exported = match state {
+        Conflicting => exported.prints("1 400 web-2").prints("1 600 web-2"),
+        Damaged => exported.prints("left out damaged").omits("garbage"),
+        _ => exported,
+    };
+    let written = ["+quorlock:done:[lock]:old 1"];
+    let imported = match state {
+        // The newer copy keeps its value, and gets the backup's later expiry.
+        Conflicting => {
+            exits(0).keys_on_quorum(&written).keys_on_one(&["=quorlock:done:[lock]:old 1"])
+        }
+        Damaged => exits(69).keys_on_quorum(&written).prints("cannot merge with the damaged"),
+        _ => with_every_node(0).keys(&written),
+    };
     vec![
         (
             "history --forget good",
@@ -250,7 +278,7 @@ fn others(state: State) -> Vec<Cell> {
         OtherMaxTtl => exits(2).prints("different settings"),
         OneDown | MinorityAndOneDown => exits(1).prints("is unreachable"),
         // Warnings depend on the backend, the load and the limit on open files.
-        Healthy | Minority | Crowded => exits(0).or_exits(1),
+        Healthy | Minority | Conflicting | Damaged | Crowded => exits(0).or_exits(1),
     };
     vec![
         ("status", status.clone()),
@@ -286,8 +314,28 @@ fn prepare(fixture: &mut Fixture, state: State, lease: &Lease) {
         MinorityAndOneDown => fixture.clear(1),
         OtherMaxTtl => fixture.set_membership(Timestamp::UNIX_EPOCH, 4),
         Quarantined => fixture.set_membership(Timestamp::now(), 3),
+        Conflicting => add_conflicts(fixture),
+        Damaged => add_damage(fixture),
         Healthy | OneDown | TwoDown | Crowded => {}
     }
+}
+
+fn add_conflicts(fixture: &mut Fixture) {
+    fixture.replace_key(0, "SET", "[lock]:held", &[OTHER_HOLDER]);
+    // The newest copy is neither the first, nor the last, nor the most common one.
+    for index in [0, 2] {
+        fixture.replace_key(index, "SET", GOOD_RECORD, &["1 900 outdated\ttouch"]);
+    }
+    // Only the second node's copy is newer than the backup's.
+    for (index, time) in [400, 600, 400].into_iter().enumerate() {
+        fixture.replace_key(index, "SET", IMPORTED_RECORD, &[&format!("1 {time} web-2\ttouch")]);
+    }
+}
+
+fn add_damage(fixture: &mut Fixture) {
+    fixture.replace_key(0, "ZADD", GOOD_RECORD, &["1", "garbage"]);
+    fixture.replace_key(0, "ZADD", IMPORTED_RECORD, &["1", "garbage"]);
+    fixture.replace_key(0, "SET", "quorlock:history:[lock]:good", &["garbage"]);
 }
 
 /// Shortens the waits of a command that needs a lock, if the nodes will never grant it.
@@ -351,6 +399,16 @@ fn subcommands_report_their_outcome_with_keys_on_a_minority() {
 #[test]
 fn subcommands_report_their_outcome_with_keys_on_a_minority_and_one_node_down() {
     check_column(&mut Fixture::start(3), MinorityAndOneDown);
+}
+
+#[test]
+fn subcommands_report_their_outcome_with_conflicting_records() {
+    check_column(&mut Fixture::start(3), Conflicting);
+}
+
+#[test]
+fn subcommands_report_their_outcome_with_damaged_records_on_one_node() {
+    check_column(&mut Fixture::start(3), Damaged);
 }
 
 #[test]
