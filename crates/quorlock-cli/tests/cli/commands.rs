@@ -6,13 +6,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use quorlock_testkit::command_proxy::{Action, CommandProxy};
 use quorlock_testkit::{Backend, Cluster};
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::environment::cli;
+use crate::support::Started;
 
 /// The default value of `max_ttl`.
 const MAX_TTL: Duration = Duration::from_secs(60);
@@ -303,6 +303,34 @@ async fn new_nodes_grant_locks_once_they_are_bootstrapped() {
 }
 
 #[tokio::test]
+async fn bootstrap_waits_for_a_server_that_is_still_starting() {
+    // `bootstrap` would pause for a younger server, and a much older one needs no quarantine.
+    const UPTIME: Duration = Duration::from_secs(5);
+    let host = Host::new().await;
+    for node in host.nodes.nodes() {
+        node.bounce().await.unwrap();
+        node.embedded().unwrap().has_run_for(UPTIME);
+    }
+    let late = host.nodes.node(2).embedded().unwrap().clone();
+    late.crash();
+    // When the first node receives a dry run, that attempt has already found the late server down.
+    let proxy = CommandProxy::start(host.nodes.node(0).addr(), move |words: &[String]| {
+        let is_dry_run = words.last().is_some_and(|word| word == "look");
+        if is_dry_run && !late.is_up() {
+            late.restart().unwrap();
+            late.has_run_for(UPTIME);
+        }
+        Action::Forward
+    });
+    let mut urls = host.nodes.urls();
+    urls[0] = format!("redis://{}", proxy.addr());
+    let mut command = host.command(&["bootstrap", "--yes"]);
+    command.env("QUORLOCK_NODES", urls.join(","));
+    let (code, out, err) = execute(command, "").await;
+    assert_eq!((code, out.matches(": voting").count()), (0, 3), "{out}\n{err}");
+}
+
+#[tokio::test]
 async fn nodes_and_password_come_from_a_file() {
     let host = Host::ready().await;
     for node in host.nodes.nodes() {
@@ -402,15 +430,30 @@ async fn rejected_credentials_are_reported_first_with_their_likely_cause() {
 async fn watch_prints_each_change_until_it_is_terminated() {
     let host = Host::ready().await;
     let (_, lease, _) = host.run(&["hold", "a"]).await;
-    let mut watching = host.command(&["status", "--watch", "a"]);
-    let mut watching = watching.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(watching.stdout.take().unwrap()).lines().map(Result::unwrap);
-    assert!(lines.next().unwrap().starts_with("`a`: held by `"));
+    let mut lock_value = None;
+    for node in host.nodes.nodes() {
+        lock_value = lock_value.or(node.get("a").await.unwrap());
+    }
+    // Overwriting the keys leaves one of the two holders on a majority at every moment.
+    let hand_over_to = async |value: &str| {
+        for node in host.nodes.nodes() {
+            node.command(&["SET", "a", value, "EX", "60"]).await.unwrap();
+        }
+    };
+    hand_over_to("11111111-1111-4111-8111-111111111111:22222222222222222222222222222222").await;
+    let mut watching = Started::new(&mut host.command(&["status", "--watch", "a"]));
+    // Match only a prefix, because a change may not have reached the last node yet.
+    let expect_line = |start: &str| {
+        let line = watching.line();
+        assert!(line.starts_with(start), "expected {start:?}, but got {line:?}");
+    };
+    expect_line("`a`: held by client 1111");
+    hand_over_to(&lock_value.unwrap()).await;
+    expect_line("`a`: held by `");
     assert_eq!(host.run_with(&["release"], &lease).await, success(""));
-    // Match only a prefix, because the release may not have reached the last node yet.
-    assert!(lines.next().unwrap().starts_with("`a`: held by nobody"));
-    kill(Pid::from_raw(watching.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
-    assert_eq!(watching.wait().unwrap().code(), Some(128 + Signal::SIGTERM as i32));
+    expect_line("`a`: held by nobody");
+    watching.process().signal(Signal::TERM);
+    assert_eq!(watching.wait().code(), Some(128 + Signal::TERM.as_raw()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -421,7 +464,7 @@ async fn watch_exits_when_its_output_is_closed() {
     let mut out = BufReader::new(watching.stdout.take().unwrap());
     out.read_line(&mut String::new()).unwrap();
     drop(out);
-    assert_eq!(watching.wait().unwrap().code(), Some(128 + Signal::SIGPIPE as i32));
+    assert_eq!(watching.wait().unwrap().code(), Some(128 + Signal::PIPE.as_raw()));
 }
 
 #[tokio::test]
