@@ -29,8 +29,9 @@ Contenders:
 Method:
   Each contender runs each load in a separate process, on five fresh nodes. The contenders take
   turns within a round, and ratios only compare results from the same round. Every lock has a unique
-  name, except in the `contended`, `queues`, `network` and `outage` workloads. A contender without
-  built-in waiting retries after 1 to 5 ms. A contender that hangs or fails is stopped and reported.
+  name, except in the `contended`, `handover`, `queues`, `network` and `outage` workloads. A
+  contender without built-in waiting retries after 1 to 5 ms. A contender that hangs or fails is
+  stopped and reported.
   The `groups` workload uses a Sentinel group or a cluster as the only node, and is skipped without
   real servers.
   The `single` workload uses one server, on which `raw` is a plain SET NX and a release script.
@@ -44,6 +45,10 @@ Method:
   retries after 50 to 150 ms. A contender that does not recover has `inf` as its time. Names are
   distinct or drawn at random. In a case with a limit, a call needs one of 100 permits to start, and
   keeps it while it acquires the lock, but for at most 100 ms.
+
+  The `handover` workload runs eight tasks that contend for one lock on one server. They share one
+  handle or have one each. `raw` holds a tokio mutex from before its SET NX until after its release
+  script, so it never retries.
 
   The `queues` workload measures the CPU time of contended locks, with four tasks for each of 100
   names. The server's CPU time is the sum of all nodes.

@@ -1,6 +1,7 @@
 //! The contenders, which are the lock implementations under test, and the interface that they
 //! share.
 
+pub(crate) mod behind_mutex;
 pub(crate) mod by_hand;
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::arrivals::{Arrivals, OUTAGE};
 pub(crate) use self::contended::{Competition, LockKind, ideal};
 use crate::Outcome;
+use crate::contender::behind_mutex::BehindMutex;
 use crate::contender::by_hand::Raw;
 use crate::contender::libraries::{Distributed, Quorlock, Rslock};
 use crate::contender::{Contender, Name, Settings};
@@ -82,6 +83,9 @@ async fn dispatch(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
             cycles::run_floor(job, *tasks, stage).await
         }
         (Name::Floor, _) => Err("`floor` does not support this load".into()),
+        (Name::Raw, Load::Contended(competition)) if competition.is_one_lock_in_one_handle() => {
+            contended::run::<BehindMutex>(job, *competition, stage).await
+        }
         (Name::Raw, _) => run_load::<Raw>(job, stage).await,
         (Name::Quorlock, _) => run_load::<Quorlock<false>>(job, stage).await,
         (Name::QuorlockFenced, _) => run_load::<Quorlock<true>>(job, stage).await,

@@ -111,7 +111,7 @@ impl Machine {
             more => format!("{more} rounds"),
         };
         format!(
-            "{scale}, {rounds}, {build} build; five nodes, three for `network`, one for `single`, or as the case is named ({nodes}); {cores} cores ({processor}), load {load} at the end"
+            "{scale}, {rounds}, {build} build; five nodes, three for `network`, one for `single` and `handover`, or as the case is named ({nodes}); {cores} cores ({processor}), load {load} at the end"
         )
     }
 }

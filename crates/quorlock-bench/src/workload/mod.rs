@@ -182,7 +182,7 @@ const ONE: Load = Load::Cycles { tasks: 1, resources: 1 };
 pub(crate) fn all(scale: Scale, contention: &Contention) -> Vec<Case> {
     let contended = |scale| contended(scale, contention);
     let network = |scale| network::cases(scale, contention);
-    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 14] = [
+    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 15] = [
         &latency,
         &throughput,
         &single,
@@ -190,6 +190,7 @@ pub(crate) fn all(scale: Scale, contention: &Contention) -> Vec<Case> {
         &outage,
         &fenced,
         &contended,
+        &handover,
         &queues,
         &many,
         &delay,
@@ -375,6 +376,45 @@ fn contended(scale: Scale, options: &Contention) -> Vec<Case> {
     cases
 }
 
+/// Measures tasks that contend for one lock on one server, with a shared handle or with one each.
+fn handover(scale: Scale) -> Vec<Case> {
+    const TASKS: usize = 8;
+    /// The proxy's timer rounds each direction up to a millisecond, so this gives about 2 ms.
+    const MINIMAL_DELAY: Duration = Duration::from_micros(2);
+    let shown = &[
+        "holds_per_s",
+        "commands_per_hand_over",
+        "executed_per_hand_over",
+        "round_trip_us",
+        "most_to_fewest",
+        "gave_up",
+        "failures",
+        "overlaps",
+    ];
+    let mut cases = Vec::new();
+    for (network, round_trip) in [("loopback", Duration::ZERO), ("about 2 ms", MINIMAL_DELAY)] {
+        for hold_ms in scale.some(&[0, 5], &[0]) {
+            let case = |handles, contenders| {
+                let hold = Duration::from_millis(hold_ms);
+                let competition =
+                    Competition { kind: LockKind::Mutex, clients: TASKS, handles, hold };
+                let name = format!("{network}, {}, hold {hold_ms} ms", counted(handles, "handle"));
+                Case {
+                    shown,
+                    nodes: 1,
+                    round_trip,
+                    default_retry: true,
+                    contenders,
+                    ..Case::new("handover", name, Load::Contended(competition), scale)
+                }
+            };
+            cases.push(case(1, vec![Name::Raw, Name::Quorlock]));
+            cases.push(case(TASKS, vec![Name::Quorlock]));
+        }
+    }
+    cases
+}
+
 /// Measures the CPU time of a lock when many names are contended, so that every call has to queue.
 fn queues(scale: Scale) -> Vec<Case> {
     const NAMES: usize = 100;
@@ -516,6 +556,19 @@ fn groups(scale: Scale) -> Vec<Case> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn raw_is_behind_a_mutex_only_in_the_handover_workload() {
+        let options = Contention { clients: vec![1, 8], ..Contention::default() };
+        for case in all(Scale { quick: false }, &options) {
+            if let Load::Contended(competition) = case.load
+                && case.contenders.contains(&Name::Raw)
+            {
+                let expected = case.workload == "handover";
+                assert_eq!(competition.is_one_lock_in_one_handle(), expected, "{case:?}");
+            }
+        }
+    }
 
     #[test]
     fn case_names_are_unique_and_the_cases_to_compare_with_exist() {

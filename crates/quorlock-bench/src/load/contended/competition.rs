@@ -43,6 +43,11 @@ impl Competition {
         Self { kind, clients, handles: clients, hold }
     }
 
+    /// Returns whether several clients share one handle, and all request the same exclusive lock.
+    pub(crate) fn is_one_lock_in_one_handle(&self) -> bool {
+        matches!(self.kind, LockKind::Mutex) && self.handles == 1 && self.clients > 1
+    }
+
     /// Returns the number of different locks.
     pub(super) fn locks(&self) -> usize {
         match self.kind {
