@@ -91,6 +91,9 @@ impl FromIterator<Event> for History {
 ///
 /// Times are offsets from a base instant that all clients in the history share. They come either
 /// from virtual time or from the host's monotonic clock (see [`HostClock`](crate::HostClock)).
+///
+/// An event is serialized as one flat object, for [JSON lines](History::write_lines). Like its
+/// [`Action`], it therefore needs a self-describing format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The client's name, which must be unique within the history.

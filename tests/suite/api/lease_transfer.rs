@@ -460,3 +460,30 @@ async fn the_remaining_hold_at_least_of_a_lease_can_be_capped() {
     sleep(2 * TTL).await;
     assert!(redlock.try_lock("a").await.unwrap().is_some());
 }
+
+/// postcard identifies fields by their position, as bincode and MessagePack do.
+#[tokio::test(start_paused = true)]
+async fn every_kind_of_lease_and_a_fencing_token_survive_a_positional_format() {
+    macro_rules! assert_round_trip {
+        ($type:ty, $value:expr) => {{
+            let bytes = postcard::to_extend($value, Vec::new()).unwrap();
+            let read: $type = postcard::from_bytes(&bytes).unwrap();
+            assert_eq!(serde_json::to_value(read).unwrap(), serde_json::to_value($value).unwrap());
+        }};
+    }
+    let options: [fn(LockRequest) -> LockRequest; 4] = [
+        |request| request,
+        |request| request.without_auto_renew(),
+        |request| request.hold_at_least(TTL),
+        |request| request.max_hold(TTL),
+    ];
+    for with_option in options {
+        let redlock = Redlock::in_memory();
+        let plain = with_option(redlock.lock("a")).await.unwrap().into_lease().unwrap();
+        let fenced = with_option(redlock.lock("b")).fenced().await.unwrap().into_lease().unwrap();
+        assert_round_trip!(Lease, &plain);
+        assert_round_trip!(Lease, &fenced);
+        assert_round_trip!(quorlock::Fenced<Lease>, &fenced);
+        assert_round_trip!(quorlock::FencingToken, &fenced.fencing_token());
+    }
+}
