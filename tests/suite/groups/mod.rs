@@ -8,6 +8,7 @@
 mod failover;
 mod few_sentinels;
 mod maintenance;
+mod max_ttl;
 mod objections;
 mod real;
 mod scripted;

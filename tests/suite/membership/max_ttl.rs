@@ -12,7 +12,7 @@ use quorlock::{Builder, Error, Event, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::command_proxy::{Action, intercept};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::io::{AsyncWriteExt, DuplexStream};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::support::{Events, MINUTE, MS, TTL, pipes};
 
@@ -61,6 +61,20 @@ impl Rollout {
         let start = format!("name=quorlock:{}", redlock.id());
         let mut words = list.text().expect("the reply should be a string").split_whitespace();
         words.find_map(|word| word.strip_prefix(&start)).expect("not connected").to_owned()
+    }
+
+    fn expire_records(&self, after: Duration) {
+        for node in &self.nodes {
+            node.run(&["PEXPIRE", MEMBERSHIP_KEY_PREFIX, &after.as_millis().to_string()]);
+        }
+    }
+
+    /// Returns how long a client with the [`NEW`] value has to wait for its first lock.
+    async fn time_to_change(&self) -> Duration {
+        let started = Instant::now();
+        let request = self.client(NEW).await.lock("a").wait_for(MINUTE);
+        drop(request.await.expect("the change should finish"));
+        started.elapsed()
     }
 
     fn record(&self) -> String {
@@ -277,4 +291,45 @@ async fn clients_that_cannot_be_listed_keep_their_value() {
     sleep(3 * OLD).await;
     assert_eq!(rollout.record(), record);
     assert!(old.try_lock("a").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_removes_an_expiry_that_a_cleanup_script_has_given_the_record() {
+    for is_connected in [true, false] {
+        let rollout = Rollout::new();
+        let record = rollout.record();
+        let redlock = rollout.builder(OLD).build().unwrap();
+        if is_connected {
+            redlock.connect().await.unwrap();
+        }
+        rollout.expire_records(SECOND);
+        redlock.connect().await.unwrap();
+        sleep(2 * SECOND).await;
+        assert!(redlock.try_lock("a").await.unwrap().is_some());
+        assert_eq!(rollout.record(), record, "connected: {is_connected}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_cleanup_scripts_expiry_neither_shortens_nor_lengthens_a_change() {
+    for expiry in [SECOND, OLD + SECOND, 30 * 24 * 60 * MINUTE] {
+        let rollout = Rollout::new();
+        rollout.expire_records(expiry);
+        assert_eq!(rollout.time_to_change().await.as_secs(), OLD.as_secs(), "{expiry:?}");
+    }
+}
+
+/// Every release that can change `max_ttl` marks the record in this way.
+#[tokio::test(start_paused = true)]
+async fn g1_a_change_that_an_earlier_release_began_takes_the_rest_of_its_time() {
+    let rollout = Rollout::new();
+    for node in &rollout.nodes {
+        let record = node.run(&["GET", MEMBERSHIP_KEY_PREFIX]);
+        let mut fields: Vec<_> = record.text().unwrap().split(' ').map(str::to_owned).collect();
+        fields[2].insert(0, '0');
+        node.run(&["SET", MEMBERSHIP_KEY_PREFIX, &fields.join(" ")]);
+    }
+    rollout.expire_records(2 * OLD);
+    sleep(2 * SECOND).await;
+    assert_eq!(rollout.time_to_change().await.as_secs(), OLD.as_secs() - 2);
 }

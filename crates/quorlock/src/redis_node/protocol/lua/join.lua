@@ -166,6 +166,12 @@ local function should_sweep()
   return shared_entries >= clients + tolerated and time[2] % clients == 0
 end
 
+-- Returns whether the record would expire, and so start a quarantine. Some cleanup scripts give every
+-- permanent key an expiry, which rewriting the record removes.
+local function has_expiry()
+  return (tonumber(redis.pcall('PTTL', KEYS[1])) or -1) >= 0
+end
+
 -- This key tells `bootstrap.lua` that the server is not new. It is named like a job's completion
 -- record, so that the same ACL permissions cover it. The part of the name that identifies the job's run
 -- is empty, so it cannot collide with a real completion record.
@@ -204,7 +210,8 @@ if ARGV[4] == old and old_process and nodes == own_nodes and old_max_ttl ~= ARGV
     -- The mark of an earlier primary proves nothing, because its cancellation may have been lost.
     left, old_process, old_epoch, since = -1, process, epoch, string.format('%.0f', now)
   end
-  if left < 0 then
+  -- An expiry without the zero comes from another program, and says nothing about the former users.
+  if left < 0 or not string.find(since, '^0%d') then
     left = 2 * old_max_ttl + pause
     old = string.format('%s %s 0%s %s %s%s', version, old_process, since, old_max_ttl, nodes, old_epoch)
     redis.call('SET', KEYS[1], old, 'PX', string.format('%.0f', left))
@@ -244,7 +251,7 @@ local unused = now - since < max_ttl and is_unused(nodes and 1 or 0) and 1 or 0
 local record = string.format('%s %s %.0f %s %s%s', version, process, math.max(since, 0), ARGV[2], own_nodes, epoch)
 if record ~= old then
   redis.call('SET', KEYS[1], record)
-elseif should_sweep() and redis.pcall('SET', KEYS[1], record).err then
+elseif (has_expiry() or should_sweep()) and redis.pcall('SET', KEYS[1], record).err then
   -- The write may have failed because the stale entries have used up the server's memory. Such a
   -- server still accepts `DEL`, and once a script has run one write command, it may run others. So
   -- run a `DEL` that has no effect, and try again. Its key never exists, because it would be the
