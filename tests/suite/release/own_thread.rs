@@ -6,14 +6,16 @@ use std::cell::RefCell;
 use std::sync::Mutex;
 use std::thread;
 
+use futures::future::{join, join_all};
 use quorlock::{Builder, Event, Observer};
-use quorlock_testkit::embedded::EmbeddedNode;
+use quorlock_testkit::embedded::{EmbeddedNode, Reply};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use crate::support::call_kinds::Kind;
 use crate::support::embedded::cut;
-use crate::support::{BOUND, MINUTE, MS, pipes};
+use crate::support::{BOUND, MINUTE, MS, all_vote, pipes};
 
 /// An observer that moves a sender to the handle's thread, which drops it when it exits.
 struct ExitSignal(Mutex<Option<oneshot::Sender<()>>>);
@@ -46,10 +48,15 @@ enum Api {
     Blocking,
 }
 
+/// Returns a receiver that fails when the thread of the builder's handle exits.
+fn observe_exit(builder: Builder) -> (Builder, oneshot::Receiver<()>) {
+    let (sender, exit) = oneshot::channel();
+    (builder.observer(ExitSignal(Mutex::new(Some(sender)))), exit)
+}
+
 /// Returns a guard together with its only handle, and a receiver that fails when their thread exits.
 async fn hold(api: Api, builder: Builder) -> (Box<dyn Send>, oneshot::Receiver<()>) {
-    let (sender, exit) = oneshot::channel();
-    let builder = builder.observer(ExitSignal(Mutex::new(Some(sender))));
+    let (builder, exit) = observe_exit(builder);
     match api {
         Api::Async => {
             let redlock = builder.build_with_own_thread().unwrap();
@@ -97,4 +104,51 @@ async fn the_thread_exits_although_its_server_is_dead_or_frozen() {
     for (_nodes, exit) in exits {
         timeout(BOUND, exit).await.expect("the thread should exit").unwrap_err();
     }
+}
+
+/// Leaves releases, rollbacks, removals of waiters' keys, records and history entries pending.
+async fn make_every_request(redlock: &quorlock::Redlock) {
+    use Kind::*;
+    for kind in [Exclusive, Fenced, Read, SeveralNames, AnyOf, Leader, Job] {
+        let name = format!("{kind:?}");
+        let reader = redlock.read(&name).run(sleep(20 * MS));
+        let (_, result) = join(reader, kind.call(redlock, name.clone())).await;
+        result.unwrap();
+    }
+    drop(redlock.lock("kept").hold_at_least(100 * MS).await.unwrap());
+    redlock.holders("kept").await.unwrap();
+}
+
+#[tokio::test]
+async fn no_pending_request_keeps_the_thread_alive_for_longer_than_a_lock() {
+    let out_of_memory = |node: &EmbeddedNode| {
+        node.override_reply("set", Reply::Error("OOM command not allowed".to_owned()));
+    };
+    let case = async |fault: fn(&EmbeddedNode)| {
+        let (nodes, _net, builder) = pipes(3);
+        let (builder, exit) = observe_exit(builder.ttl(5_000 * MS).time_limit(1_000 * MS));
+        let redlock = builder.build_with_own_thread().unwrap();
+        redlock.connect().await.unwrap();
+        all_vote(&redlock, 3).await;
+        fault(&nodes[0]);
+        make_every_request(&redlock).await;
+        drop(redlock);
+        timeout(BOUND, exit).await.expect("the thread should exit").unwrap_err();
+    };
+    join_all([EmbeddedNode::crash, EmbeddedNode::pause, out_of_memory].map(case)).await;
+}
+
+#[tokio::test]
+async fn close_waits_for_a_completion_record_but_the_thread_of_a_dropped_handle_does_not() {
+    let (nodes, _net, builder) = pipes(3);
+    nodes[0].crash();
+    let (builder, exit) = observe_exit(builder.time_limit(1_000 * MS));
+    let redlock = builder.build_blocking().unwrap();
+    let run_and_close = move || {
+        redlock.lock("job").run_job("1", |_| Ok::<(), ()>(())).unwrap().into_result().unwrap();
+        redlock.close(50 * MS)
+    };
+    let closed = spawn_blocking(run_and_close).await.unwrap();
+    assert!(matches!(closed, Err(quorlock::Error::Undrained { .. })), "{closed:?}");
+    timeout(BOUND, exit).await.expect("the thread should exit").unwrap_err();
 }

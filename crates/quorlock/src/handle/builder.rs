@@ -611,7 +611,8 @@ impl Builder {
     /// which lowers the throughput. A process that forks must build the handle after the fork.
     ///
     /// The thread exits once the last clone and guard have been dropped and every release has been
-    /// sent. If a node is unavailable, it stops trying when the lock would have expired there.
+    /// sent. If a node is unavailable, it stops trying when the lock would have expired there. Unlike
+    /// [`close`](Redlock::close), it does not wait for that node to store a job's completion record.
     ///
     /// # Errors
     ///

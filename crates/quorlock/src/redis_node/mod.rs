@@ -157,7 +157,6 @@ pub(crate) struct RedisNode {
     alive: watch::Sender<()>,
     /// When the connection task was last started.
     started_at: Mutex<Option<Instant>>,
-    has_dedicated_runtime: bool,
 }
 
 impl RedisNode {
@@ -196,6 +195,7 @@ impl RedisNode {
             credentials,
             connection_task: parts.services.connection_task().clone(),
             time_limit: parts.time_limit,
+            has_dedicated_runtime: parts.has_dedicated_runtime,
             subscription: OnceLock::new(),
             first_attempt: OnceLock::new(),
         });
@@ -208,7 +208,6 @@ impl RedisNode {
             services: parts.services,
             alive,
             started_at: Mutex::default(),
-            has_dedicated_runtime: parts.has_dedicated_runtime,
         }
     }
 
@@ -293,7 +292,7 @@ impl Node for RedisNode {
 
     fn timeout_failure(&self) -> Failure {
         if self.is_runtime_blocked() {
-            if self.has_dedicated_runtime {
+            if self.dialer.has_dedicated_runtime {
                 let reason = "the request was never sent; check whether this host is overloaded";
                 return Failure::with_source(NodeErrorKind::NoAnswer, reason);
             }
