@@ -6,6 +6,7 @@ mod canceled_waits;
 mod contention;
 mod dead_waiters;
 mod estimates;
+mod handovers;
 mod long_waits;
 mod mixed_quorums;
 mod notifications;

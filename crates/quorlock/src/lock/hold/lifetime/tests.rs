@@ -151,3 +151,16 @@ fn lost_and_released_are_final() {
         assert_eq!(state, end);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_released_lock_is_invalid_at_once_but_its_end_is_reported_after_the_release_is_queued() {
+    let life = lifetime(100 * MS, None);
+    life.begin_release(now()).unwrap();
+    assert!(!life.is_valid());
+    let queue_release = async {
+        advance(MS).await;
+        life.finish_release();
+    };
+    let (end, ()) = futures::future::join(end_of(&life), queue_release).await;
+    assert_eq!(end, (MS, LostReason::Released));
+}
