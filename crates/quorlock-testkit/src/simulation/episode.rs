@@ -75,6 +75,11 @@ impl Client {
     }
 }
 
+/// Returns how many direct handovers `clients` have attempted.
+pub(super) fn direct_handovers(clients: &[Client]) -> u64 {
+    clients.iter().map(|client| quorlock::seam::direct_handovers(&client.redlock)).sum()
+}
+
 /// Sleeps for `span`. If it is zero, the task continues without letting any other task run.
 pub(super) async fn sleep_unless_zero(span: Duration) {
     if !span.is_zero() {

@@ -172,6 +172,27 @@ impl OperationPlan {
         }
     }
 
+    /// Makes the first client's operations brief and frequent, and the others' rare, if the simulation
+    /// has a busy handle. Direct handovers need both.
+    pub(super) fn with_busy_handle(mut self, plan: &Plan, client: usize, dice: &mut Dice) -> Self {
+        if !plan.has_busy_handle() {
+            return self;
+        }
+        for (delay, _) in &mut self.steps {
+            *delay = dice.millis(0, 5);
+        }
+        if client > 0 {
+            return Self { think_time: dice.millis(0, 8_000), ..self };
+        }
+        self.think_time = Duration::ZERO;
+        if dice.chance(0.9) {
+            self.kind = LockKind::Lock;
+            self.call = Call::Lock(dice.millis(1_000, 4_000));
+            self.hold_at_least = Duration::ZERO;
+        }
+        self
+    }
+
     pub(super) fn draw(plan: &Plan, ttls: &[Duration], dice: &mut Dice) -> Self {
         let ttl = dice.pick(ttls).unwrap_or(Duration::from_secs(1));
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);

@@ -130,6 +130,13 @@ impl Census {
         *self.outcomes.entry(exemption.name()).or_default() += 1;
     }
 
+    /// Adds `count` occurrences of `outcome`, which stays unlisted if it has never occurred.
+    pub(super) fn count_many(&mut self, outcome: &'static str, count: u64) {
+        if count > 0 {
+            *self.outcomes.entry(outcome).or_default() += count;
+        }
+    }
+
     /// Adds the counts of another census.
     pub fn add(&mut self, other: &Self) {
         for (kind, struck) in &other.faults {

@@ -53,6 +53,11 @@ impl Plan {
         if release_interval(seed).is_some() {
             (workers, resources) = (3, 5);
         }
+        if has_busy_handle(seed) {
+            clients = 2;
+            workers = 5;
+            resources = 1;
+        }
         if let Some(readers_per_client) = crowd(seed) {
             (clients, workers, resources, deals) = (4, readers_per_client, 1, 2);
         }
@@ -118,6 +123,12 @@ impl Plan {
         crowd(self.seed).is_some()
     }
 
+    /// Returns whether the first client's workers pass a lock between them. This depends only on the
+    /// seed.
+    pub(super) fn has_busy_handle(&self) -> bool {
+        has_busy_handle(self.seed)
+    }
+
     /// Returns the `max_ttl` setting for all clients.
     ///
     /// It often equals the longest TTL, which makes the quarantine as short as is allowed. It is
@@ -158,6 +169,11 @@ impl Plan {
 fn crowd(seed: u64) -> Option<usize> {
     let mut dice = Dice::new(seed, "crowd");
     dice.chance(0.025).then(|| (3 + dice.below(16)).min(MAX_READERS / 4))
+}
+
+fn has_busy_handle(seed: u64) -> bool {
+    let is_special = crowd(seed).is_some() || release_interval(seed).is_some();
+    !is_special && Dice::new(seed, "busy workers").chance(0.1)
 }
 
 /// Returns the interval between synchronized releases, if this seed has them. They exercise the

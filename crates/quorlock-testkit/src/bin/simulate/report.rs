@@ -21,7 +21,7 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 72] = [
+const COMMON: [&str; 77] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
@@ -33,6 +33,10 @@ const COMMON: [&str; 72] = [
     "burst of locks",
     "change of address",
     "change of nodes",
+    "direct handover",
+    "direct handover, order checked",
+    "direct handover, progress checked",
+    "direct handover, progress checked with faults",
     "downgrade lost",
     "downgrade ok",
     "extend canceled",
@@ -71,6 +75,7 @@ const COMMON: [&str; 72] = [
     "progress on overlapping sets",
     "progress on several names",
     "progress with a backlog",
+    "progress with a busy handle",
     "progress with a failed minority",
     "progress with a slow minority",
     "progress with canceled waits",

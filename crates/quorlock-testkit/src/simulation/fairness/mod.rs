@@ -6,6 +6,8 @@
 //! 1. Readers and writers compete for one lock.
 //! 2. Waiters are killed or frozen ahead of a live one, while other traffic continues.
 //!
+//! A further episode checks the order while one handle passes the lock between its own tasks.
+//!
 //! `stage` runs the calls and logs them, and `rules` checks the log.
 
 mod rules;
@@ -23,6 +25,8 @@ use super::plan::{Dice, Plan};
 
 /// The fraction of all seeds that have an episode.
 const SHARE: f64 = 0.08;
+/// The same for episodes with a busy handle, which are much cheaper.
+const BUSY_HANDLE_SHARE: f64 = 0.25;
 /// A call that waits for this long is considered stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(18);
 const RESETS: &str = "connection resets";
@@ -41,6 +45,31 @@ pub(super) async fn run(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
     findings.extend(stage.panics().map(|message| Finding::panic(&message)));
     outcome.findings.extend(findings);
     *outcome.census.outcomes.entry("fairness checked").or_default() += 1;
+}
+
+/// Like [`run`], for the episode in which other clients arrive during direct handovers.
+pub(super) async fn run_busy_handle(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
+    let mut dice = plan.dice("fairness with a busy handle");
+    if !dice.chance(BUSY_HANDLE_SHARE) && !is_forced {
+        return;
+    }
+    let mut stage = Stage::new(plan.nodes, &mut dice);
+    let round_trip = stage.round_trip;
+    let busy = stage.add_client(&mut dice).await;
+    let mut tasks = Vec::new();
+    for _ in 0..4 + dice.below(6) {
+        let hold = round_trip.mul_f64(dice.pick(&[0.0, 0.5, 1.0, 3.0]).unwrap_or_default());
+        tasks.push(Task { hold, calls: 1 + dice.below(3), ..Task::once(busy, false) });
+    }
+    for _ in 0..1 + dice.below(2) {
+        let visitor = stage.add_client(&mut dice).await;
+        let start = round_trip.mul_f64(dice.within(3.0, 25.0));
+        tasks.push(Task { start, ..Task::once(visitor, dice.chance(0.3)) });
+    }
+    let calls = run_tasks(&mut stage, tasks, &mut dice).await;
+    outcome.findings.extend(Log::new(&calls, round_trip).check_order(&mut outcome.census));
+    outcome.findings.extend(stage.panics().map(|message| Finding::panic(&message)));
+    outcome.census.count_many("direct handover, order checked", stage.direct_handovers());
 }
 
 /// Lets several handles with one or two tasks each compete for the lock, and returns their calls.
@@ -64,11 +93,16 @@ async fn compete(stage: &mut Stage, dice: &mut Dice) -> Vec<Call> {
             });
         }
     }
+    run_tasks(stage, tasks, dice).await
+}
+
+/// Runs `tasks` until they have finished or are stuck, and returns their calls.
+async fn run_tasks(stage: &mut Stage, tasks: Vec<Task>, dice: &mut Dice) -> Vec<Call> {
     let running = join_all(tasks.into_iter().map(|task| stage.spawn(task, dice)));
     // The rules report any call that is still waiting.
     drop(timeout(STUCK_AFTER, running).await);
     // Let the last releases arrive.
-    sleep(2 * round_trip).await;
+    sleep(2 * stage.round_trip).await;
     stage.take_calls()
 }
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::rules::Call;
 use crate::embedded::EmbeddedNode;
 use crate::proxy::wire::lock;
-use crate::simulation::episode::{Client, sleep_unless_zero, start_nodes};
+use crate::simulation::episode::{Client, direct_handovers, sleep_unless_zero, start_nodes};
 use crate::simulation::plan::Dice;
 
 const NAME: &str = "queue";
@@ -172,6 +172,10 @@ impl Stage {
                 }
             }));
         }
+    }
+
+    pub(super) fn direct_handovers(&self) -> u64 {
+        direct_handovers(&self.clients)
     }
 
     pub(super) fn panics(&self) -> impl Iterator<Item = String> {

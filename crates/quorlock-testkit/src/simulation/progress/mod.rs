@@ -34,6 +34,8 @@ const SHARE: f64 = 0.1;
 const LIGHT_USE_SHARE: f64 = 0.5;
 /// The same for episodes with a popular name.
 const POPULAR_SHARE: f64 = 0.05;
+/// The same for episodes with a busy handle.
+const BUSY_HANDLE_SHARE: f64 = 0.05;
 /// The same for episodes with a backlog, which vary little.
 const BACKLOG_SHARE: f64 = 0.03;
 /// An episode ends early after this many calls, which bounds its cost.
@@ -53,6 +55,15 @@ pub(super) async fn run_popular(plan: &Plan, is_forced: bool, outcome: &mut Outc
     let mut dice = plan.dice("popular name");
     if dice.chance(POPULAR_SHARE) || is_forced {
         let scenario = Scenario::draw(plan.nodes, Workload::draw_popular, &mut dice);
+        run_episode(scenario, &mut dice, outcome).await;
+    }
+}
+
+/// Like [`run`], for the episode with a busy handle.
+pub(super) async fn run_busy_handle(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
+    let mut dice = plan.dice("busy handle");
+    if dice.chance(BUSY_HANDLE_SHARE) || is_forced {
+        let scenario = Scenario::draw(plan.nodes, |_| Workload::BusyHandle, &mut dice);
         run_episode(scenario, &mut dice, outcome).await;
     }
 }
@@ -95,6 +106,12 @@ async fn run_episode(scenario: Scenario, dice: &mut Dice, outcome: &mut Outcome)
         outcome.findings.push(finding);
     }
     outcome.findings.extend(stage.panics().map(|message| Finding::panic(&message)));
+    let handovers = if scenario.faults.is_empty() {
+        "direct handover, progress checked"
+    } else {
+        "direct handover, progress checked with faults"
+    };
+    outcome.census.count_many(handovers, stage.direct_handovers());
     for name in [scenario.trouble.outcome(), scenario.workload.outcome()] {
         *outcome.census.outcomes.entry(name).or_default() += 1;
     }

@@ -137,10 +137,12 @@ impl Scenario {
         let trouble = Trouble::draw(nodes, dice);
         let workload = workload(dice);
         let clients = 2 + dice.below(4);
+        // Direct handovers need several round trips within 100 ms.
+        let longest_delay = if workload == Workload::BusyHandle { 8 } else { 50 };
         // A round trip of zero stands for a local network, because timers count milliseconds.
-        let usual = 2 * dice.millis(0, 50);
+        let usual = 2 * dice.millis(0, longest_delay);
         let mut link = || match trouble {
-            Trouble::UnequalLatencies => 2 * dice.millis(0, 50),
+            Trouble::UnequalLatencies => 2 * dice.millis(0, longest_delay),
             _ => usual,
         };
         let mut round_trips: Vec<Vec<_>> =

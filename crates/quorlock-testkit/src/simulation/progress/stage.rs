@@ -18,7 +18,7 @@ use super::scenario::{Fault, LEFTOVER_TTL, Scenario, TTL, Trouble};
 use super::workload::{Style, Task};
 use crate::embedded::{EmbeddedNode, Reply};
 use crate::proxy::wire::lock;
-use crate::simulation::episode::{Client, sleep_unless_zero, start_nodes};
+use crate::simulation::episode::{Client, direct_handovers, sleep_unless_zero, start_nodes};
 use crate::simulation::plan::Dice;
 use crate::simulation::world::READ_LOCK_PREFIX;
 
@@ -176,6 +176,10 @@ impl<'a> Stage<'a> {
             })
             .await;
         })));
+    }
+
+    pub(super) fn direct_handovers(&self) -> u64 {
+        direct_handovers(&self.clients)
     }
 
     pub(super) fn panics(&self) -> impl Iterator<Item = String> {

@@ -24,6 +24,8 @@ pub(super) enum Workload {
     OverlappingSets,
     /// More calls than one lock can serve, most of which their callers cancel after the same time.
     CanceledWaits,
+    /// The tasks of one handle pass the lock between them, and other clients rarely want it.
+    BusyHandle,
 }
 
 /// How a task uses its lock.
@@ -119,11 +121,15 @@ impl Workload {
             Self::DowngradingHolder => "progress with a downgrading holder",
             Self::OverlappingSets => "progress on overlapping sets",
             Self::CanceledWaits => "progress with canceled waits",
+            Self::BusyHandle => "progress with a busy handle",
         }
     }
 
     /// Draws the tasks of `clients` clients, which usually hold the lock for `hold`.
     pub(super) fn tasks(self, clients: usize, hold: Duration, dice: &mut Dice) -> Vec<Task> {
+        if self == Self::BusyHandle {
+            return Self::busy_handle_tasks(clients, dice);
+        }
         let mut tasks = self.special_tasks(dice);
         if self == Self::DowngradingHolder {
             return tasks;
@@ -149,12 +155,34 @@ impl Workload {
         tasks
     }
 
+    fn busy_handle_tasks(clients: usize, dice: &mut Dice) -> Vec<Task> {
+        let busy = dice.below(clients);
+        let mut tasks = Vec::new();
+        for client in 0..clients {
+            let count = if client == busy { 3 + dice.below(6) } else { 1 };
+            for _ in 0..count {
+                let (request, style) = Self::Mutex.draw_request(1, dice);
+                let hold = dice.millis(0, 30);
+                let mut task = Task { style, hold, ..Task::looping(client, request, hold, dice) };
+                if client != busy {
+                    task.pause = dice.millis(2_000, 6_000);
+                }
+                tasks.push(task);
+            }
+        }
+        tasks
+    }
+
     /// Returns the tasks that make the workload what it is, in addition to the looping ones.
     fn special_tasks(self, dice: &mut Dice) -> Vec<Task> {
         let soon = dice.millis(300, 1_500);
         let brief = dice.millis(0, 100);
         match self {
-            Self::Mutex | Self::ReadWrite | Self::Slots | Self::CanceledWaits => Vec::new(),
+            Self::Mutex
+            | Self::ReadWrite
+            | Self::Slots
+            | Self::CanceledWaits
+            | Self::BusyHandle => Vec::new(),
             // Calls that need this name must not keep other calls from the popular one.
             Self::OverlappingSets => {
                 vec![Task::once(0, Request::Write(1), Duration::ZERO, dice.millis(500, 9_000))]
