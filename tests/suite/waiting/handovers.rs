@@ -469,3 +469,33 @@ async fn g1_threads_of_a_blocking_handle_hand_over_without_overlapping() {
     };
     spawn_blocking(compete).await.unwrap();
 }
+
+/// Both methods wake the successor, which tokio then reserves for the holder's worker.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_successor_keeps_running_if_the_holder_blocks_after_an_extension_or_a_transfer() {
+    for is_transfer in [false, true] {
+        let (_nodes, _net, builder) = pipes(1);
+        let redlock = builder.ttl(MINUTE).time_limit(BOUND).build().unwrap();
+        let blocker = redlock.lock("r").await.unwrap();
+        let (done, is_done) = std::sync::mpsc::channel();
+        let hold_and_block = async move {
+            let mut first = redlock.lock("r").into_future();
+            assert!((&mut first).now_or_never().is_none());
+            let successor = redlock.lock("r").wait_for(5 * WINDOW).into_future();
+            tokio::spawn(successor.map(move |result| done.send(result.map(drop))));
+            sleep(ROUND_TRIP).await;
+            timeout(TURN, &mut first).await.unwrap_err();
+            drop(blocker);
+            let holder = first.await.unwrap();
+            sleep(ROUND_TRIP).await;
+            if is_transfer {
+                drop(holder.into_lease().unwrap());
+            } else {
+                holder.extend().await.unwrap();
+            }
+            is_done.recv_timeout(BOUND)
+        };
+        let outcome = tokio::spawn(hold_and_block).await.unwrap();
+        assert!(outcome.is_ok(), "the successor never returned, transfer: {is_transfer}");
+    }
+}

@@ -637,8 +637,8 @@ impl Builder {
     }
 
     /// Declares that nothing blocks the handle's runtime, so that errors do not recommend
-    /// [`build_with_own_thread`](Self::build_with_own_thread). This is for the CLI, and is not part of
-    /// the stable API.
+    /// [`build_with_own_thread`](Self::build_with_own_thread). As with that method, a dropped handle
+    /// then waits only for its releases. This is for the CLI, and is not part of the stable API.
     #[doc(hidden)]
     pub fn on_dedicated_runtime(mut self) -> Self {
         self.settings.has_dedicated_runtime = true;

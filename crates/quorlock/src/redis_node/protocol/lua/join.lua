@@ -210,7 +210,7 @@ if ARGV[4] == old and old_process and nodes == own_nodes and old_max_ttl ~= ARGV
     -- The mark of an earlier primary proves nothing, because its cancellation may have been lost.
     left, old_process, old_epoch, since = -1, process, epoch, string.format('%.0f', now)
   end
-  -- An expiry without the zero comes from another program, and says nothing about the former users.
+  -- An expiry without the leading zero comes from another program, and is not a mark.
   if left < 0 or not string.find(since, '^0%d') then
     left = 2 * old_max_ttl + pause
     old = string.format('%s %s 0%s %s %s%s', version, old_process, since, old_max_ttl, nodes, old_epoch)
