@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorlock::Redlock;
+use quorlock::{Error, Redlock};
 use quorlock_testkit::embedded::EmbeddedNode;
 use quorlock_testkit::scaled;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::embedded::{clients, commands};
+use crate::support::embedded::{clients, commands, forbid};
 use crate::support::waiters::queue_keys;
 use crate::support::{MS, pipes};
 
@@ -94,6 +94,59 @@ async fn g10_calls_for_the_same_set_of_names_are_served_in_order_across_handles(
             assert!(starts[3] < starts[4], "{size} nodes, {gap:?}, round {round}");
         }
     }
+}
+
+/// Only the older call watches `shop`, and it notifies the holder of a different queue.
+#[tokio::test(start_paused = true)]
+async fn g10_a_holder_does_not_keep_retaking_a_set_from_a_call_that_follows_another() {
+    for (size, hold) in [(1, HOLD), (3, HOLD), (1, 1_000 * MS), (3, 4_000 * MS)] {
+        let (nodes, _net, _) = pipes(size);
+        let [redlock, other] = &clients(2, &nodes, ROUND_TRIP).await[..] else { unreachable!() };
+        let shop = other.lock("shop").await.unwrap();
+        let _older = spawn_order(redlock, "older");
+        sleep(100 * MS).await;
+        let order = spawn_order(redlock, "same");
+        sleep(100 * MS).await;
+        drop(shop);
+        let start = Instant::now();
+        while start.elapsed() < 3_000 * MS + 2 * hold {
+            let _guard = other.lock(["same", "shop"]).await.unwrap();
+            sleep(hold).await;
+        }
+        assert!(order.is_finished(), "{size} nodes, holds of {hold:?}");
+    }
+}
+
+/// Retakes a free lock for almost five seconds, and counts the calls that need a second round trip.
+async fn slow_retakes<L, G>(request: impl Fn() -> L) -> usize
+where
+    L: IntoFuture<Output = Result<G, Error>>,
+{
+    let start = Instant::now();
+    let mut slow_calls = 0;
+    while start.elapsed() < 4_700 * MS {
+        let began = Instant::now();
+        let _guard = request().await.expect("the lock is free");
+        slow_calls += usize::from(began.elapsed() >= 2 * ROUND_TRIP);
+        sleep(HOLD).await;
+    }
+    slow_calls
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_writers_of_several_names_look_for_followers_and_only_while_a_lock_is_wanted() {
+    let (nodes, _net, _) = pipes(1);
+    let [redlock, other] = &clients(2, &nodes, ROUND_TRIP).await[..] else { unreachable!() };
+    let _shop = redlock.lock("shop").await.unwrap();
+    let waiter = spawn_order(other, "unrelated");
+    assert_eq!(slow_retakes(|| redlock.lock(["a", "b"])).await, 3);
+    assert_eq!(slow_retakes(|| redlock.lock("c")).await, 0);
+    assert_eq!(slow_retakes(|| redlock.read(["d", "e"])).await, 0);
+    forbid(&nodes, "zadd");
+    assert_eq!(slow_retakes(|| redlock.lock(["f", "g"])).await, 3);
+    waiter.abort();
+    sleep(2_000 * MS).await;
+    assert_eq!(slow_retakes(|| redlock.lock(["h", "i"])).await, 0);
 }
 
 /// The older calls also need `stock`, whose holder may well be waiting for the younger call.
