@@ -216,16 +216,19 @@ async fn g10_a_call_that_began_after_the_request_to_the_queue_overtakes_no_other
 async fn g10_a_client_that_arrives_during_a_handover_waits_for_the_older_calls() {
     for visitors_round_trip in [Duration::ZERO, ROUND_TRIP] {
         // The successor moves to the nodes' queue during the longer holds.
-        for hold in (1..10).chain(70..85).map(|millis| millis * MS) {
+        for hold in (0..10).chain(70..85).map(|millis| millis * MS) {
             let (nodes, redlock) = setup(1).await;
             let (other, _) = client(&nodes, visitors_round_trip).await;
-            let (holder, successor) = two_writers(&redlock).await;
+            let releases_immediately = redlock.lock("r").into_future().map(|it| it.map(drop));
+            let (holder, successor) =
+                queue_up(&redlock, redlock.lock("r"), releases_immediately).await;
             let without_entry = start(redlock.lock("r")).await;
             sleep(3 * ROUND_TRIP).await;
             let visitor = tokio::spawn(other.lock("r").into_future());
             sleep(hold).await;
             drop(holder);
-            for call in [successor, without_entry, visitor] {
+            served(successor).await;
+            for call in [without_entry, visitor] {
                 drop(served(call).await);
             }
         }
@@ -493,6 +496,9 @@ async fn the_successor_keeps_running_if_the_holder_blocks_after_an_extension_or_
             } else {
                 holder.extend().await.unwrap();
             }
+            // No timer fires while one worker blocks and the other is parked, so wake the other one.
+            // A task that is spawned from another thread leaves the reserved task where it is.
+            spawn_blocking(|| drop(tokio::spawn(async {})));
             is_done.recv_timeout(BOUND)
         };
         let outcome = tokio::spawn(hold_and_block).await.unwrap();
