@@ -473,7 +473,7 @@ async fn g1_threads_of_a_blocking_handle_hand_over_without_overlapping() {
     spawn_blocking(compete).await.unwrap();
 }
 
-/// Both methods wake the successor, which tokio then reserves for the holder's worker.
+/// If one of these methods wakes the successor, tokio reserves that task for the holder's worker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_successor_keeps_running_if_the_holder_blocks_after_an_extension_or_a_transfer() {
     for is_transfer in [false, true] {
