@@ -124,7 +124,7 @@ const BEYOND: &str = "clock anomaly";
 
 /// Returns whether only an episode can have this outcome.
 fn is_from_an_episode(outcome: &str) -> bool {
-    ["change of ", "fairness ", "progress ", "group: "]
+    ["change of ", "direct handover, ", "fairness ", "progress ", "group: "]
         .iter()
         .any(|prefix| outcome.starts_with(prefix))
 }
