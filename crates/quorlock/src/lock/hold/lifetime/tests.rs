@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use tokio::time::advance;
 
 use crate::error::LostReason;
@@ -37,6 +38,21 @@ async fn a_loss_is_reported_before_the_deadline() {
     assert_eq!(end_of(&life).await, (90 * MS, LostReason::Expired));
     assert!(!life.is_valid());
     assert_eq!(life.valid_for(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_is_reported_even_if_the_runtime_has_not_fired_its_timers() {
+    for is_renewed in [false, true] {
+        let life = lifetime(100 * MS, None);
+        let mut ended = Box::pin(life.ended());
+        assert_eq!(ended.as_mut().now_or_never(), None);
+        if is_renewed {
+            assert!(life.move_deadline(now() + 200 * MS));
+        }
+        // This moves the clock without yielding to the runtime.
+        advance(300 * MS).now_or_never();
+        assert_eq!(ended.now_or_never(), Some(LostReason::Expired), "renewed: {is_renewed}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
