@@ -34,7 +34,7 @@ const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct OnceArgs {
     /// Skip the command if it has already succeeded for RUN_ID on any host
     ///
-    /// RUN_ID identifies the run, such as a date, a month or a version. If that run has succeeded,
+    /// RUN_ID identifies the run, such as a date or a month. If that run has succeeded,
     /// `quorlock run` does nothing and exits with status 0. If it has not, `quorlock status` exits
     /// with status 1.
     ///

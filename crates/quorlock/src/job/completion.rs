@@ -42,7 +42,7 @@ const PROGRAM_SEPARATOR: char = '\t';
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Success {
-    /// The run ID, such as a date or version, for which the job succeeded.
+    /// The run ID, such as a date, for which the job succeeded.
     pub label: String,
     /// When the job finished, according to the clock of the host that ran it. This is `None` if the
     /// completion record has no timestamp, for example because it was written by hand.
