@@ -1,8 +1,9 @@
-//! Charges an order only once in an axum service that runs on two hosts.
+//! Handles repeated payment requests in an axum service that runs on two hosts.
 //!
 //! Each order has its own lock. A customer submits a payment, disconnects while the bank is
 //! processing it, and then submits it six more times. The first request still completes the charge.
 //! The others wait for the lock, and then find that the order is already paid.
+//! A crash or a lost lock can still repeat the charge, which the `payment` example prevents.
 //!
 //! ```sh
 //! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example axum

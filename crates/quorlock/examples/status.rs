@@ -29,10 +29,10 @@ async fn main() -> Result<ExitCode, Box<dyn Error>> {
     if let Ok(seconds) = std::env::var("QUORLOCK_MAX_TTL") {
         builder = builder.max_ttl(Duration::from_secs(seconds.parse()?));
     }
-    if let Ok(names) = std::env::var("QUORLOCK_NAMES") {
+    if let Ok(names) = std::env::var("QUORLOCK_NODE_NAMES") {
         builder = builder.node_names(names.split(','));
     }
-    if std::env::var("QUORLOCK_DURABLE").is_ok() {
+    if std::env::var("QUORLOCK_DURABLE_NODES").is_ok_and(|value| value == "true") {
         builder = builder.durable_nodes();
     }
     let redlock = builder.build()?;
