@@ -54,6 +54,17 @@ async fn g9_a_success_is_recorded_even_if_the_call_is_dropped_while_the_nodes_ar
 }
 
 #[tokio::test(start_paused = true)]
+async fn g9_a_dropped_handle_delivers_its_record_after_the_lock_has_expired() {
+    let (nodes, _net, builder) = pipes(3);
+    nodes[0].crash();
+    assert!(run(&builder.build().unwrap(), "1").await.is_some());
+    sleep(Duration::from_secs(60)).await;
+    nodes[0].restart().unwrap();
+    sleep(RECONNECT_TIME).await;
+    assert_eq!(with_record(&nodes, "1"), "111");
+}
+
+#[tokio::test(start_paused = true)]
 async fn g9_a_record_on_one_node_is_enough_and_is_copied_to_the_others() {
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.build().unwrap();

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
+use super::history::outcomes;
 use crate::support::{Nodes, Started, text, until};
 
 /// Runs `quorlock run OPTIONS -- sh -c SCRIPT` and returns its exit code and output.
@@ -59,6 +60,7 @@ fn no_wait_succeeds_only_if_a_slot_is_free() {
     assert_eq!(name, "places");
     let (name, second) = start("-n --at-most 2 places");
     assert_eq!(name, "places#2");
+    until("both slots are running", || (outcomes(nodes, "places") == ["running"; 2]).then_some(()));
     let busy = (Some(75), String::new());
     assert_eq!(run_script(nodes, "-n --at-most 2 places", "echo ran"), busy);
     assert_eq!(run_script(nodes, "-n --at-most 1 places", "echo ran"), busy);

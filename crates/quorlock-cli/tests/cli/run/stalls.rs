@@ -148,14 +148,24 @@ fn an_outage_until_the_next_run_is_not_reported_as_a_busy_lock() {
 }
 
 #[test]
-fn a_start_that_a_slow_run_overlaps_gives_up_silently() {
+fn a_start_that_a_slow_run_overlaps_gives_up_silently_for_an_hour() {
     let nodes = Nodes::shared();
-    let run = || nodes.script("--schedule 02:00 overlapping", "echo; exec sleep 30");
+    let run = || nodes.script("--schedule 02:00 overlapping", "echo; exec sleep 90");
     let zone = zone_with(2, Timestamp::now() + SignedDuration::from_secs(310));
     let slow = Started::new(run().env("TZ", &zone).stderr(Stdio::null()));
     slow.line();
     let output = run().env("TZ", &zone).output().unwrap();
     assert_eq!((output.status.code(), text(&output)), (Some(75), String::new()));
+
+    let backdate = "local entry = redis.call('ZRANGE', KEYS[1], 0, 0)[1]
+        if not entry then return end
+        redis.call('DEL', KEYS[1])
+        redis.call('ZADD', KEYS[1], 1, (string.gsub(entry, 'at=%d+', ARGV[1])))";
+    let start = format!("at={}", (Timestamp::now() - Duration::from_secs(3_660)).as_microsecond());
+    nodes.query(&["EVAL", backdate, "1", "quorlock:history:overlapping", &start]);
+    let zone = zone_with(2, Timestamp::now() + SignedDuration::from_secs(310));
+    let printed = text(&run().env("TZ", zone).output().unwrap());
+    assert!(printed.contains("whether the holder is stuck"), "{printed}");
 }
 
 #[test]
