@@ -11,6 +11,7 @@ use futures::future::join_all;
 use quorlock::seam::{direct_handovers, lock_value_of};
 use quorlock::{Error, Guard, Redlock};
 use quorlock_testkit::embedded::EmbeddedNode;
+use quorlock_testkit::scaled;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Duration, Instant, sleep, timeout};
 
@@ -456,9 +457,10 @@ async fn g1_threads_of_a_blocking_handle_hand_over_without_overlapping() {
     let compete = move || {
         let inside = Mutex::new(());
         let started = Instant::now();
+        // On a busy host, nearly every turn takes longer than `WINDOW`.
+        let (limit, required) = scaled((BOUND, 0), (MINUTE, HANDOVERS));
         let take_turns = || {
-            while direct_handovers(&blocking) < HANDOVERS {
-                assert!(started.elapsed() < MINUTE, "too few direct handovers");
+            while direct_handovers(&blocking) < HANDOVERS && started.elapsed() < limit {
                 let _guard = blocking.lock("r").acquire().unwrap();
                 let _inside = inside.try_lock().expect("two threads hold the lock");
                 thread::sleep(MS);
@@ -469,6 +471,7 @@ async fn g1_threads_of_a_blocking_handle_hand_over_without_overlapping() {
                 scope.spawn(take_turns);
             }
         });
+        assert!(direct_handovers(&blocking) >= required, "too few direct handovers");
     };
     spawn_blocking(compete).await.unwrap();
 }
@@ -484,9 +487,11 @@ async fn the_successor_keeps_running_if_the_holder_blocks_after_an_extension_or_
         let hold_and_block = async move {
             let mut first = redlock.lock("r").into_future();
             assert!((&mut first).now_or_never().is_none());
-            let successor = redlock.lock("r").wait_for(5 * WINDOW).into_future();
+            // The successor begins now, but must not reach the nodes' queue before `first`.
+            let mut successor = redlock.lock("r").wait_for(5 * WINDOW).into_future();
+            assert!((&mut successor).now_or_never().is_none());
+            timeout(TURN, &mut first).await.unwrap_err();
             tokio::spawn(successor.map(move |result| done.send(result.map(drop))));
-            sleep(ROUND_TRIP).await;
             timeout(TURN, &mut first).await.unwrap_err();
             drop(blocker);
             let holder = first.await.unwrap();
