@@ -3,6 +3,8 @@
 mod auto_traits;
 mod build_script;
 mod deprecated;
+#[cfg(unix)]
+mod leader_listing;
 mod manual;
 #[cfg(feature = "schedule")]
 mod schedule;

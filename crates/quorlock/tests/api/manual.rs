@@ -4,7 +4,7 @@
 use rusqlite::{Connection, params};
 
 /// Returns the contents of a page's code blocks that start with `fence`.
-fn blocks(page: &str, fence: &str) -> Vec<&'static str> {
+pub(crate) fn blocks(page: &str, fence: &str) -> Vec<&'static str> {
     let page = std::fs::read_to_string(format!("{}/docs/{page}", env!("CARGO_MANIFEST_DIR")));
     let page: &str = page.expect("the page should be readable").leak();
     let blocks = page.split(fence).skip(1);
