@@ -74,6 +74,13 @@ pub(crate) fn prepare() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build().step("start the async runtime")
 }
 
+/// Hides this process's memory and environment from other processes of the same user, on Linux.
+pub(crate) fn hide_passwords() -> io::Result<()> {
+    #[cfg(linux)]
+    system::hide_passwords()?;
+    Ok(())
+}
+
 /// Returns whether `process` is the service manager of the system or of a user.
 pub(crate) fn is_systemd(process: rustix::process::Pid) -> bool {
     let name = std::fs::read(format!("/proc/{}/comm", process.as_raw_pid()));

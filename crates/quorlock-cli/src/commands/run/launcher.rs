@@ -25,7 +25,9 @@ use crate::output::print::{format, say};
 use crate::unix::lock_info::{ValidUntil, callers};
 use crate::unix::signals::{self, boot_time};
 use crate::unix::system::{Alarm, Signals, Tree, reexec};
-use crate::unix::{SetupStep, close_stdin_and_stdout, prepare, reap_all, set_variables};
+use crate::unix::{
+    SetupStep, close_stdin_and_stdout, hide_passwords, prepare, reap_all, set_variables,
+};
 
 /// How long the launcher waits for the supervisor to exit. If the launcher exits first, PID 1 has
 /// to reap the supervisor, and in some containers it does not. The supervisor takes this long only
@@ -78,6 +80,12 @@ fn start(config: &Config, args: &RunArgs, withheld: &Withheld) -> io::Result<(Ou
     // would not notice the supervisor's death.
     drop(command);
     let process = Pid::from_child(&supervisor);
+    // A container's programs reach its log through `/proc/1/fd`, so PID 1 must keep its standard
+    // streams open and accessible.
+    let is_pid_1 = getpid().is_init();
+    if !is_pid_1 {
+        hide_passwords()?;
+    }
     let outcome = prepare()?.block_on(async {
         let mut launcher = Launcher {
             names: args.quoted_names(),
@@ -95,13 +103,14 @@ fn start(config: &Config, args: &RunArgs, withheld: &Withheld) -> io::Result<(Ou
         let settings = (config, args, format(), callers, withheld);
         let sent = launcher.supervisor.send_setup(descriptors, &settings);
         sent.step("send the settings to `ql-keeper`")?;
-        close_stdin_and_stdout();
+        if !is_pid_1 {
+            close_stdin_and_stdout();
+        }
         let outcome = launcher.run(process).await;
         Ok((outcome, launcher.has_run))
     });
     // When PID 1 exits, the kernel kills the supervisor, which may still have releases to deliver.
-    let limit =
-        SUPERVISOR_EXIT_TIMEOUT + if getpid().is_init() { CLOSE_TIMEOUT } else { Duration::ZERO };
+    let limit = SUPERVISOR_EXIT_TIMEOUT + if is_pid_1 { CLOSE_TIMEOUT } else { Duration::ZERO };
     let waiting_since = Instant::now();
     while waiting_since.elapsed() < limit && matches!(supervisor.try_wait(), Ok(None)) {
         std::thread::sleep(Duration::from_micros(200));

@@ -1,9 +1,10 @@
 //! The two channels from a supervisor to its descendants: a socket, and a file that holds the
 //! lock's deadline.
 //!
-//! The launcher and the supervisor are not dumpable, which protects their passwords. If `/proc` is
-//! mounted with `hidepid` (systemd's `ProtectProc=`), that also hides them from their own user, so
-//! both channels have a fallback that does not use the supervisor's directory in `/proc`.
+//! The supervisor is not dumpable, and neither is the launcher unless it is PID 1. This protects their
+//! passwords. If `/proc` is mounted with `hidepid` (systemd's `ProtectProc=`), it also hides them from
+//! their own user, so both channels have a fallback that does not use the supervisor's directory in
+//! `/proc`.
 //!
 //! The deadline's fallback is a file in `/dev/shm`, `$TMPDIR`, `$RUNTIME_DIRECTORY` or
 //! `$XDG_RUNTIME_DIR`, which are tried in that order. It is removed when the job finishes, unless

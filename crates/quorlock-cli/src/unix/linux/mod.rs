@@ -37,11 +37,15 @@ pub(crate) fn reexec(name: &str) -> io::Result<Command> {
     Ok(command)
 }
 
-/// Makes this process a subreaper, so that daemons remain its descendants. Also makes it
-/// non-dumpable, so that other processes of the same user cannot read its passwords.
+/// Makes this process a subreaper, so that daemons remain its descendants.
 pub(crate) fn supervise() -> io::Result<()> {
     set_child_subreaper(Some(getpid()))
-        .step("track the command's processes (PR_SET_CHILD_SUBREAPER)")?;
+        .step("track the command's processes (PR_SET_CHILD_SUBREAPER)")
+}
+
+/// Makes this process non-dumpable, so that other processes of the same user cannot read its
+/// passwords. They cannot open its descriptors in `/proc` either.
+pub(crate) fn hide_passwords() -> io::Result<()> {
     set_dumpable_behavior(DumpableBehavior::NotDumpable)
         .step("hide passwords from other processes (PR_SET_DUMPABLE)")
 }

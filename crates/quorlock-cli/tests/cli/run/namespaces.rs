@@ -22,16 +22,16 @@ fn a_failed_job_holds_its_lock_for_three_seconds_even_if_its_container_exits() {
     }
 }
 
-/// Runs a script as an unprivileged user under `quorlock run outer`, with the given `hidepid` mode.
+/// A command prefix that switches to an unprivileged user.
+#[cfg(linux)]
+const AS_NOBODY: &str = "setpriv --reuid 65534 --regid 65534 --clear-groups";
+
+/// Runs a script under `quorlock run outer`, which is started by the command prefix `sandbox`.
 /// Returns its output, or `None` if this host does not allow the setup.
 #[cfg(linux)]
-fn with_hidepid(mode: &str, outer: &str, script: &str) -> Option<String> {
+fn in_sandbox(sandbox: &str, outer: &str, script: &str) -> Option<String> {
     use std::os::unix::fs::PermissionsExt;
 
-    let sandbox = format!(
-        "{AS_PID_1} sh -c 'mount -t proc -o hidepid={mode} proc /proc && \
-         exec setpriv --reuid 65534 --regid 65534 --clear-groups timeout 20 \"$@\"' sh"
-    );
     is_supported(&format!("{sandbox} true")).then_some(())?;
     // The user may have no access to the build directory.
     let directory = tempfile::tempdir().unwrap();
@@ -42,6 +42,47 @@ fn with_hidepid(mode: &str, outer: &str, script: &str) -> Option<String> {
     ));
     run.current_dir(&directory).env("HOME", directory.path()).env("SCRIPT", script);
     Some(text(&run.output().unwrap()))
+}
+
+#[test]
+#[cfg(linux)]
+fn the_command_can_use_the_streams_of_its_container_through_proc() {
+    // A container's root lacks CAP_SYS_PTRACE by default.
+    let as_root = "setpriv --bounding-set -sys_ptrace --inh-caps -all";
+    let script = "cat </proc/1/fd/0 >/proc/1/fd/1; echo error >/proc/1/fd/2";
+    for (name, user) in [("streams-root", as_root), ("streams-nobody", AS_NOBODY)] {
+        // The user needs permission to reopen the pipes, which a container runtime grants too.
+        let sandbox = format!(
+            "echo input | {AS_PID_1} sh -c 'chmod 666 /proc/1/fd/[012] && exec {user} \"$@\"' sh"
+        );
+        let Some(output) = in_sandbox(&sandbox, name, script) else { return };
+        assert_eq!(output, "input\nerror\n", "{name}");
+    }
+}
+
+#[test]
+#[cfg(linux)]
+fn only_a_launcher_that_is_pid_1_is_open_to_its_user() {
+    let script = r#"
+        read _ _ _ launcher _ </proc/$PPID/stat
+        for process in $launcher $PPID; do
+            cat /proc/$process/environ >/dev/null 2>&1 && echo open || echo hidden
+        done"#;
+    for (parent, expected) in [("", "open\nhidden\n"), ("timeout 20", "hidden\nhidden\n")] {
+        let sandbox = format!("{AS_PID_1} {AS_NOBODY} {parent}");
+        let Some(output) = in_sandbox(&sandbox, "--wait 20s open", script) else { return };
+        assert_eq!(output, expected, "parent: {parent:?}");
+    }
+}
+
+/// Like [`in_sandbox`], as an unprivileged user and with the given `hidepid` mode.
+#[cfg(linux)]
+fn with_hidepid(mode: &str, outer: &str, script: &str) -> Option<String> {
+    let sandbox = format!(
+        "{AS_PID_1} sh -c 'mount -t proc -o hidepid={mode} proc /proc && \
+         exec {AS_NOBODY} timeout 20 \"$@\"' sh"
+    );
+    in_sandbox(&sandbox, outer, script)
 }
 
 #[test]
