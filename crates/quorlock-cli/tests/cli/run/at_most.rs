@@ -78,8 +78,8 @@ fn invalid_uses_of_at_most_are_rejected_with_a_reason() {
     let nodes = Nodes::shared();
     for (options, hint) in [
         ("--at-most 2 --once 1 a", "--at-most greater than 1 cannot be used with --once"),
-        ("--at-most 0 a", "0 is not in 1.."),
-        ("--at-most 65 a", "64"),
+        ("--at-most 0 a", "0 is not in 1..=64"),
+        ("--at-most 65 a", "65 is not in 1..=64"),
     ] {
         let (code, printed) = run_script(nodes, options, "echo ran");
         assert!(code == Some(125) && printed.contains(hint), "{options}: {printed}");
