@@ -2,14 +2,14 @@
 
 #![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Barrier, Mutex};
 use std::thread;
 
 use futures::FutureExt;
-use futures::future::join_all;
+use futures::future::{join_all, poll_immediate};
 use quorlock::seam::{direct_handovers, lock_value_of};
-use quorlock::{Error, Guard, Redlock};
+use quorlock::{Builder, Error, Event, Guard, Observer, Redlock};
 use quorlock_testkit::embedded::EmbeddedNode;
 use quorlock_testkit::scaled;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
@@ -476,12 +476,43 @@ async fn g1_threads_of_a_blocking_handle_hand_over_without_overlapping() {
     spawn_blocking(compete).await.unwrap();
 }
 
-/// If one of these methods wakes the successor, tokio reserves that task for the holder's worker.
+/// What a holder does just before it blocks its thread.
+#[derive(Clone, Copy, Debug)]
+enum LastStep {
+    Extend,
+    Transfer,
+    Drop,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum HandleKind {
+    Plain,
+    OwnThread,
+    /// The async methods of a blocking handle.
+    Blocking,
+}
+
+impl HandleKind {
+    const ALL: [Self; 3] = [Self::Plain, Self::OwnThread, Self::Blocking];
+
+    fn build(self, builder: Builder) -> Redlock {
+        let builder = builder.ttl(MINUTE).time_limit(BOUND);
+        match self {
+            Self::Plain => builder.build().unwrap(),
+            Self::OwnThread => builder.build_with_own_thread().unwrap(),
+            Self::Blocking => Redlock::clone(&builder.build_blocking().unwrap()),
+        }
+    }
+}
+
+/// If the last step wakes the successor, tokio reserves that task for the holder's worker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_successor_keeps_running_if_the_holder_blocks_after_an_extension_or_a_transfer() {
-    for is_transfer in [false, true] {
+async fn the_successor_keeps_running_if_the_holder_blocks_its_worker() {
+    let steps = [LastStep::Extend, LastStep::Transfer, LastStep::Drop];
+    let cases = HandleKind::ALL.map(|handle| steps.map(|step| (handle, step)));
+    for (handle, step) in cases.into_iter().flatten() {
         let (_nodes, _net, builder) = pipes(1);
-        let redlock = builder.ttl(MINUTE).time_limit(BOUND).build().unwrap();
+        let redlock = handle.build(builder);
         let blocker = redlock.lock("r").await.unwrap();
         let (done, is_done) = std::sync::mpsc::channel();
         let hold_and_block = async move {
@@ -496,10 +527,10 @@ async fn the_successor_keeps_running_if_the_holder_blocks_after_an_extension_or_
             drop(blocker);
             let holder = first.await.unwrap();
             sleep(ROUND_TRIP).await;
-            if is_transfer {
-                drop(holder.into_lease().unwrap());
-            } else {
-                holder.extend().await.unwrap();
+            match step {
+                LastStep::Extend => holder.extend().await.unwrap(),
+                LastStep::Transfer => drop(holder.into_lease().unwrap()),
+                LastStep::Drop => drop(holder),
             }
             // No timer fires while one worker blocks and the other is parked, so wake the other one.
             // A task that is spawned from another thread leaves the reserved task where it is.
@@ -507,6 +538,46 @@ async fn the_successor_keeps_running_if_the_holder_blocks_after_an_extension_or_
             is_done.recv_timeout(BOUND)
         };
         let outcome = tokio::spawn(hold_and_block).await.unwrap();
-        assert!(outcome.is_ok(), "the successor never returned, transfer: {is_transfer}");
+        assert!(outcome.is_ok(), "the successor never returned: {handle:?}, {step:?}");
+    }
+}
+
+/// An observer that holds up the first acquisition between two waits at a barrier.
+struct PauseOnce(Mutex<Option<Arc<Barrier>>>);
+
+impl Observer for PauseOnce {
+    fn observe(&self, event: &Event) {
+        if let Event::Acquired { .. } = event {
+            let Some(barrier) = self.0.lock().unwrap().take() else { return };
+            barrier.wait();
+            barrier.wait();
+        }
+    }
+}
+
+/// The reader that finishes a shared attempt wakes the readers that have joined it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_keeps_running_if_the_reader_whose_attempt_it_shares_blocks_its_worker() {
+    for handle in HandleKind::ALL {
+        let (_nodes, _net, builder) = pipes(1);
+        let barrier = Arc::new(Barrier::new(2));
+        let pause = PauseOnce(Mutex::new(Some(Arc::clone(&barrier))));
+        let redlock = handle.build(builder.observer(pause));
+        let first = redlock.read("r").into_future();
+        let mut second = redlock.read("r").into_future();
+        let (done, is_done) = std::sync::mpsc::channel();
+        let read_and_block = tokio::spawn(async move {
+            let _guard = first.await.unwrap();
+            is_done.recv_timeout(BOUND)
+        });
+        barrier.wait();
+        tokio::spawn(async move {
+            assert!(poll_immediate(&mut second).await.is_none());
+            // The first reader must not continue until this task is idle.
+            tokio::spawn(async move { barrier.wait() });
+            done.send(second.await.map(drop))
+        });
+        let outcome = read_and_block.await.unwrap();
+        assert!(matches!(outcome, Ok(Ok(()))), "{handle:?}: {outcome:?}");
     }
 }

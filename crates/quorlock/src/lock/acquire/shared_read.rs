@@ -191,6 +191,8 @@ fn claim_guard(client: &Client, won: Arc<SharedGuard>, time_limit: Duration) -> 
             won.release();
         }
     }));
+    // Finishing the attempt may have woken those tasks, and the caller may block its thread next.
+    client.nodes.spawner.let_run();
     Some(client.share_guard(held))
 }
 
