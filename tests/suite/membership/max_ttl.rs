@@ -104,6 +104,26 @@ async fn jobs_with_the_new_value_do_not_mistake_each_other_for_old_clients() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn clients_with_the_new_value_may_start_at_the_same_time() {
+    let rollout = Rollout::new();
+    let host = async |name| rollout.client(NEW).await.lock(name).wait_for(MINUTE).await;
+    for result in join_all(["a", "b", "c"].map(host)).await {
+        drop(result.unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_an_old_client_keeps_out_new_clients_that_start_at_the_same_time() {
+    let rollout = Rollout::new();
+    let old = rollout.client(OLD).await;
+    let record = rollout.record();
+    let new = join_all([NEW; 3].map(|max_ttl| rollout.client(max_ttl))).await;
+    sleep(MINUTE).await;
+    assert!(new.iter().all(is_mismatch) && old.has_quorum(), "{:?}", old.nodes());
+    assert_eq!(rollout.record(), record);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_has_only_looked_up_a_job_does_not_prevent_a_bootstrap() {
     let rollout = Rollout::new();
     rollout.nodes.iter().for_each(EmbeddedNode::wipe);
