@@ -22,13 +22,21 @@ pub(super) fn to_cron(words: &[&str]) -> Result<String, String> {
         if is_date(last) { ("0 0".to_owned(), words) } else { (time_fields(last)?, before) };
     let days = match rest.split_last() {
         Some((date, weekdays)) if is_date(date) => date_fields(date, &weekdays.join(" "))?,
-        // systemd reads `02:00,14:00` as 02:00 and 02:14, but the user surely means 14:00.
-        _ if last.split(',').filter(|part| part.contains(':')).count() > 1 => {
+        _ if looks_like_two_times(last) => {
             return Err(format!("invalid time {last:?}: list the hours instead, as in 02,14:00"));
         }
         _ => day_list_fields(&rest.join(" "))?,
     };
     Ok(format!("{time} {days}"))
+}
+
+/// Returns whether `time` is a mistake such as `02:00,14:00`, which systemd reads as 02:00 and 02:14.
+/// In contrast, `*:00,15:00` and `02:00,30:00` can only be lists of minutes, followed by seconds.
+fn looks_like_two_times(time: &str) -> bool {
+    let [_, minutes, _] = time.split(':').collect::<Vec<_>>()[..] else { return false };
+    let Some((_, last)) = minutes.rsplit_once(',') else { return false };
+    let could_be_hour = last.parse::<u8>().is_ok_and(|number| number <= 24);
+    could_be_hour && !time.contains(['*', '.', '/'])
 }
 
 /// Translates `HH:MM` or `HH:MM:00` into the minute and hour fields.

@@ -365,6 +365,8 @@ mod tests {
             ("2:0", "invalid minute \"0\""),
             ("02:00:30", "invalid second \"30\""),
             ("02:00,14:00", "invalid time"),
+            ("Mon 02,08:00,14:00", "invalid time"),
+            ("12:00,24:00", "invalid time"),
             ("Mox 02:00", "invalid weekday \"Mox\""),
             ("Mox 02:00 UTC", "invalid weekday \"Mox\""),
             ("* 02:00", "invalid weekday \"*\""),
@@ -381,6 +383,21 @@ mod tests {
             assert!(error.starts_with(problem) && error.ends_with(EXAMPLES), "{text}: {error}");
         }
         assert!(Expression::parse("0 0 30 2 *").unwrap_err().contains("never runs"));
+    }
+
+    #[test]
+    fn a_list_of_minutes_may_be_followed_by_seconds() {
+        for (text, expected) in [
+            ("*:00,30:00", "00,30 * * * *"),
+            ("*:05,20:00", "05,20 * * * *"),
+            ("0/2:05,20:00", "05,20 0/2 * * *"),
+            ("Mon 9..17:05,20:00", "05,20 9-17 * * 1"),
+            ("09,17:00,30:00", "00,30 09,17 * * *"),
+        ] {
+            let words: Vec<_> = text.split(' ').collect();
+            assert_eq!(calendar::to_cron(&words).as_deref(), Ok(expected), "{text}");
+            assert!(Expression::parse(text).is_ok(), "{text}");
+        }
     }
 
     #[test]
