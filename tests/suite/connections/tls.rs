@@ -127,6 +127,20 @@ async fn mutual_tls_works_only_with_a_client_certificate() {
     assert!(refused.to_string().to_lowercase().contains("certificate"), "{refused}");
 }
 
+#[tokio::test]
+async fn pem_files_may_start_with_a_byte_order_mark() {
+    let cluster = plaintext_cluster(1).await;
+    let ca = TestCa::with_client_auth(ClientAuth::Required);
+    for file in [&ca.root, &ca.client, &ca.client_key] {
+        let text = std::fs::read_to_string(file).unwrap();
+        std::fs::write(file, format!("\u{feff}{text}")).unwrap();
+    }
+    let builder = builder_via(&cluster, ca.in_front_of(&cluster).await)
+        .tls_roots(ca.root.path())
+        .tls_identity(ca.client.path(), ca.client_key.path());
+    assert!(builder.build().unwrap().try_lock("secret").await.unwrap().is_some());
+}
+
 /// The certificate has both an unknown issuer and another name. The nodes still require the
 /// client's certificate.
 #[tokio::test]

@@ -125,6 +125,19 @@ async fn tls_files_are_read_once_for_all_connections_and_processes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn tls_files_and_pipes_may_start_with_a_byte_order_mark() {
+    let mut host = Host::new().await;
+    host.require_tls().await;
+    let mark = "for name in cert key; do printf '\u{feff}' | cat - $name.pem >$name; done";
+    for sources in [
+        "QUORLOCK_TLS_ROOTS=cert QUORLOCK_TLS_CERTIFICATE=cert QUORLOCK_TLS_KEY=key",
+        "QUORLOCK_TLS_ROOTS=<(cat cert) QUORLOCK_TLS_CERTIFICATE=<(cat cert) QUORLOCK_TLS_KEY=<(cat key)",
+    ] {
+        host.assert_prints(&format!("{mark}; {sources} q run a -- echo ran"), "ran\n");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_tls_failure_is_reported_first() {
     let mut host = Host::new().await;
     host.require_tls().await;

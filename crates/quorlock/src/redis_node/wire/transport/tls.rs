@@ -45,11 +45,14 @@ pub(crate) struct Certificates {
 pub(crate) struct Preloaded(pub(crate) BTreeMap<PathBuf, Vec<u8>>);
 
 impl Preloaded {
-    fn open(&self, file: &Path) -> io::Result<Box<dyn io::Read + '_>> {
-        Ok(match self.0.get(file) {
-            Some(contents) => Box::new(contents.as_slice()),
-            None => Box::new(std::fs::File::open(file).map_err(|error| in_file(file, error))?),
-        })
+    /// Returns the contents of a PEM file, without the byte order mark that some editors add. The
+    /// parser would skip the line that starts with it.
+    fn read(&self, file: &Path) -> io::Result<Vec<u8>> {
+        let contents = match self.0.get(file) {
+            Some(contents) => contents.clone(),
+            None => std::fs::read(file).map_err(|error| in_file(file, error))?,
+        };
+        Ok(contents.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&contents).to_vec())
     }
 }
 
@@ -115,7 +118,7 @@ fn config(certificates: &Certificates, skips_verification: bool) -> io::Result<A
         None => config.with_no_client_auth(),
         Some((chain, key)) => {
             let client_chain = read_certificates(files, chain)?;
-            let secret = PrivateKeyDer::from_pem_reader(files.open(key)?)
+            let secret = PrivateKeyDer::from_pem_slice(&files.read(key)?)
                 .map_err(|error| in_file(key, error))?;
             config.with_client_auth_cert(client_chain, secret).map_err(|error| match error {
                 TlsError::InvalidCertificate(why) => {
@@ -158,7 +161,7 @@ fn roots(files: &Preloaded, file: Option<&Path>) -> io::Result<RootCertStore> {
 }
 
 fn read_certificates(files: &Preloaded, file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_reader_iter(files.open(file)?).collect();
+    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&files.read(file)?).collect();
     let all = all.map_err(|error| in_file(file, error))?;
     if all.is_empty() {
         return Err(in_file(file, "the file contains no certificates"));
