@@ -148,7 +148,9 @@ impl Guard {
     /// # Errors
     ///
     /// - [`Error::NoQuorum`] if too few nodes store the record within ten minutes. The record is
-    ///   still sent to the other nodes when they reconnect, as long as this process is running.
+    ///   still sent to the other nodes when they reconnect, as long as the handle's runtime is
+    ///   running. A handle with its own thread may stop that thread once it has been dropped, so
+    ///   [`close`](crate::Redlock::close) it first.
     /// - [`Error::InvalidInput`] if the lock has more than one name, or `run_id` is invalid.
     /// - [`Error::Lost`] if this process was forked from the process that holds the lock.
     ///
