@@ -79,7 +79,8 @@ impl Server {
         if !args[0].eq_ignore_ascii_case(b"client") {
             session.tracking.caching = false;
         }
-        let delay = self.delay;
+        self.capacity.spend(args, Instant::now());
+        let delay = self.reply_delay();
         let Some(client) = self.clients.get_mut(&key) else { return };
         client.send(reply.encode_for(args, session.protocol), delay);
         // A connection receives notifications about its own changes after the reply.

@@ -44,6 +44,17 @@ impl EmbeddedNode {
         });
     }
 
+    /// Makes each script take `per_script`, and every other command `per_command`.
+    ///
+    /// All connections share the node's time, so its replies fall behind if clients send commands
+    /// faster than that, as on a server with too little CPU time.
+    pub fn limit_capacity(&self, per_command: Duration, per_script: Duration) {
+        self.with(|server| {
+            server.capacity.per_command = per_command;
+            server.capacity.per_script = per_script;
+        });
+    }
+
     /// Crashes the node. Open connections are reset, new ones are refused, and all data is lost.
     pub fn crash(&self) {
         self.with(|server| {

@@ -16,6 +16,7 @@
 // The layers, from the bottom up: `keyspace` stores the keys, `server` holds the state of a node,
 // `command` implements the commands, and `event_loop` executes them. This file provides the public
 // handle.
+mod capacity;
 pub(crate) mod clock;
 mod command;
 mod coverage;

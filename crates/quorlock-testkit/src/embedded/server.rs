@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use tokio::time::Instant;
+
+use super::capacity::Capacity;
 use super::clock::NodeClock;
 use super::info::{Role, ServerInfo, TrackingStats};
 use super::keyspace::{Changes, Entry, KeyEvent, Keyspace, Value};
@@ -56,6 +59,7 @@ pub(crate) struct Server {
     pub(crate) native: Option<&'static str>,
     pub(crate) refuses_native: bool,
     pub(crate) delay: Duration,
+    pub(crate) capacity: Capacity,
     pub(crate) password: Option<String>,
     pub(crate) stats: Stats,
     boots: u64,
@@ -138,6 +142,7 @@ impl Server {
             client.reset();
         }
         self.pending.clear();
+        self.capacity.clear();
         self.key_events.clear();
         self.stale_tracking.clear();
         self.scripts = Scripts::default();
@@ -183,6 +188,11 @@ impl Server {
 
     pub(crate) fn now_ms(&self) -> i64 {
         self.clock.now_us() / 1000
+    }
+
+    /// Returns how long a reply or a notification waits before it is sent.
+    pub(super) fn reply_delay(&self) -> Duration {
+        self.delay + self.capacity.backlog(Instant::now())
     }
 
     /// Closes a connection once its queued replies have been sent.
@@ -243,9 +253,10 @@ impl Server {
                 KeyEvent::Read | KeyEvent::Published { .. } => {}
             }
         }
+        let delay = self.reply_delay();
         for (_, client) in self.clients.iter_mut().filter(|(key, _)| Some(**key) != except) {
             let pushes = client.session.apply_events(&key_events, &[]);
-            client.send(pushes, self.delay);
+            client.send(pushes, delay);
         }
     }
 
