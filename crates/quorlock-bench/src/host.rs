@@ -6,18 +6,18 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorlock_testkit::{Cluster, Error as KitError, Node};
+use quorlock_testkit::{Backend, Cluster, Error as KitError, Node};
 use tokio::time::{sleep, timeout};
 
 use crate::child::{ChildProcess, Measured};
 use crate::contender::{Name, Settings};
-use crate::load::{Job, Load, OUTAGE, ideal};
+use crate::load::{Job, Load, ideal};
 use crate::rivals::{Rival, RivalServers};
 use crate::servers::{ServerStats, commandstats};
 use crate::stage::{DONE, READY, one_line};
 use crate::stats::{Figures, note, ratio};
 use crate::workload::{Case, Fault};
-use crate::{Outcome, groups, network};
+use crate::{Outcome, groups, network, quota};
 
 /// The time that a working contender may need in addition to its warm-up and measurement window.
 const TIME_MARGIN: Duration = Duration::from_secs(20);
@@ -37,7 +37,7 @@ pub(crate) async fn run_case(case: &Case, contender: Name, baseline: Option<&Pat
     match timeout(limit, measure_case(case, contender, baseline)).await {
         Ok(Ok(result)) => Ok(result),
         Ok(Err(error)) => Err(match error.downcast_ref() {
-            Some(KitError::BackendUnavailable { reason, .. }) if case.group.is_some() => {
+            Some(KitError::BackendUnavailable { reason, .. }) if case.may_be_skipped() => {
                 format!("skipped: {reason}")
             }
             _ => format!("failed: {}", one_line(&error.to_string())),
@@ -155,6 +155,13 @@ fn job(case: &Case, contender: Name, urls: Vec<String>) -> Job {
 
 async fn start(case: &Case) -> Outcome<Cluster> {
     let builder = Cluster::builder(case.nodes).unpooled();
+    if let Some(cores) = case.cpu_quota {
+        let cluster = builder.backend(Backend::Containers).start().await?;
+        for node in cluster.nodes() {
+            quota::apply(node, cores).await?;
+        }
+        return Ok(cluster);
+    }
     if case.round_trip.is_zero() {
         return Ok(builder.start().await?);
     }
@@ -167,7 +174,7 @@ async fn start(case: &Case) -> Outcome<Cluster> {
 fn faulty_nodes(fault: Fault) -> usize {
     match fault {
         Fault::None => 0,
-        Fault::Frozen(count) | Fault::Stalled(count) | Fault::Dead(count) => count,
+        Fault::Frozen(count) | Fault::Stalled(count, _) | Fault::Dead(count) => count,
         Fault::Restarted => 1,
     }
 }
@@ -179,7 +186,7 @@ fn healthy_nodes<'a>(case: &Case, cluster: &'a Cluster) -> Vec<&'a Node> {
 async fn inject(fault: Fault, cluster: &Cluster) -> Outcome {
     for node in cluster.nodes().iter().skip(cluster.len() - faulty_nodes(fault)) {
         match fault {
-            Fault::Frozen(_) | Fault::Stalled(_) => node.pause().await?,
+            Fault::Frozen(_) | Fault::Stalled(..) => node.pause().await?,
             Fault::Dead(_) => node.crash().await?,
             Fault::None | Fault::Restarted => {}
         }
@@ -189,8 +196,8 @@ async fn inject(fault: Fault, cluster: &Cluster) -> Outcome {
 
 /// Resumes the stalled nodes at the end of the outage, if the case has any.
 async fn end_stall(fault: Fault, cluster: &Cluster) -> Outcome {
-    if let Fault::Stalled(count) = fault {
-        sleep(OUTAGE).await;
+    if let Fault::Stalled(count, outage) = fault {
+        sleep(outage).await;
         for node in cluster.nodes().iter().skip(cluster.len() - count) {
             node.resume().await?;
         }

@@ -10,6 +10,7 @@ mod load;
 mod network;
 mod options;
 mod plan;
+mod quota;
 mod report;
 mod rivals;
 mod servers;

@@ -18,6 +18,8 @@ Contenders:
   quorlock, quorlock-fenced   This library, without and with a fencing token.
   raw                         A handwritten loop over redis-rs connections. It continues after a
                               quorum has replied, and never renews locks or reconnects.
+  set-nx, set-nx-no-timeout   A plain SET NX on one server, with redis-rs's default response timeout
+                              and without one.
   floor                       One thread with handwritten commands, as a lower bound.
   rslock, distributed-lock-redis
                               Other Rust libraries.
@@ -45,6 +47,10 @@ Method:
   retries after 50 to 150 ms. A contender that does not recover has `inf` as its time. Names are
   distinct or drawn at random. In a case with a limit, a call needs one of 100 permits to start, and
   keeps it while it acquires the lock, but for at most 100 ms.
+
+  In the `fleet` case of that workload, 20 instances with separate connections share 1,000 calls per
+  second, and their only node freezes for 4 seconds. The node always runs in a container with 0.15 of
+  a core. The case is skipped if Docker cannot provide that.
 
   The `handover` workload runs eight tasks that contend for one lock on one server. They share one
   handle or have one each. `raw` holds a tokio mutex from before its SET NX until after its release

@@ -8,6 +8,7 @@ pub(crate) mod etcd;
 pub(crate) mod libraries;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
+pub(crate) mod set_nx;
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -33,6 +34,10 @@ const TYPICAL_RETRY_DELAYS: RangeInclusive<Duration> =
 pub(crate) enum Name {
     /// A handwritten loop over redis-rs connections, which is the reference for the ratios.
     Raw,
+    /// A plain `SET NX` on one server, with redis-rs's default response timeout.
+    SetNx,
+    /// A plain `SET NX` on one server, without a response timeout.
+    SetNxNoTimeout,
     Quorlock,
     QuorlockFenced,
     /// A single thread with epoll and handwritten RESP, which is the lower bound.
@@ -49,7 +54,7 @@ pub(crate) enum Name {
 }
 
 impl Name {
-    /// The contenders in this executable that use Redis.
+    /// The contenders in this executable that work with any number of Redis servers.
     pub(crate) const ON_REDIS: [Self; 6] = [
         Self::Raw,
         Self::Quorlock,
@@ -90,6 +95,8 @@ impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Raw => "raw",
+            Self::SetNx => "set-nx",
+            Self::SetNxNoTimeout => "set-nx-no-timeout",
             Self::Quorlock => "quorlock",
             Self::QuorlockFenced => "quorlock-fenced",
             Self::Floor => "floor",
@@ -115,8 +122,9 @@ pub(crate) struct Settings {
     pub(crate) max_ttl: Duration,
     /// Whether a server fails during the measurement. Only etcd uses this, to retry requests.
     pub(crate) has_fault: bool,
-    /// Whether quorlock, rslock and `raw` use the retry delays that they would have in production.
-    /// Otherwise, all contenders use the same ones, so that the delays do not decide the comparison.
+    /// Whether quorlock, rslock and the handwritten locks use the retry delays that they would have
+    /// in production. Otherwise, all contenders use the same ones, so that the delays do not decide
+    /// the comparison.
     pub(crate) default_retry: bool,
 }
 

@@ -19,8 +19,6 @@ use crate::contender::{Client, Contender};
 use crate::stage::{self, ParentLink};
 use crate::stats::{Figures, note};
 
-/// How long the outage lasts, from the start of the measurement.
-pub(crate) const OUTAGE: Duration = Duration::from_secs(8);
 /// How long a call may wait for its permit and its lock. Only quorlock ever gives up by itself.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a call may keep its permit, as in the library guide.
@@ -33,12 +31,18 @@ const TICK: Duration = Duration::from_millis(1);
 /// The calls that arrive at a service.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Arrivals {
+    /// The rate of calls to all instances together.
     pub(crate) per_second: u32,
+    /// The number of instances, each with its own connections. A call goes to a random one.
+    pub(crate) instances: usize,
+    /// How long the outage lasts, from the start of the measurement.
+    pub(crate) outage: Duration,
     /// How long each call holds its lock.
     pub(crate) hold: Duration,
     /// The number of names from which each call draws one at random, or `None` for distinct names.
     pub(crate) names: Option<u32>,
-    /// The number of permits, if a call needs one to start acquiring its lock.
+    /// The number of permits, if a call needs one to start acquiring its lock. All instances share
+    /// the permits.
     pub(crate) limit: Option<usize>,
 }
 
@@ -63,17 +67,23 @@ pub(crate) async fn run<C: Contender>(
     arrivals: Arrivals,
     stage: &mut ParentLink,
 ) -> Outcome<Figures> {
-    let contender = C::connect(&job.settings).await?;
+    let mut instances = Vec::new();
+    for _ in 0..arrivals.instances {
+        instances.push(C::connect(&job.settings).await?);
+    }
     let warm_up_end = Instant::now() + job.warm_up;
     while Instant::now() < warm_up_end {
-        call(contender.client(), names(0, 0, 1), arrivals.hold, None, Instant::now()).await?;
+        for instance in &instances {
+            call(instance.client(), names(0, 0, 1), arrivals.hold, None, Instant::now()).await?;
+        }
     }
     stage.ready().await?;
     let permits = arrivals.limit.map(|limit| Arc::new(Semaphore::new(limit)));
     let start_call = |number, due| {
-        call(contender.client(), arrivals.resources(number), arrivals.hold, permits.clone(), due)
+        let instance = &instances[rand::rng().random_range(0..instances.len())];
+        call(instance.client(), arrivals.resources(number), arrivals.hold, permits.clone(), due)
     };
-    let (mut figures, last_error) = measure(arrivals.per_second, job.window, start_call).await?;
+    let (mut figures, last_error) = measure(arrivals, job.window, start_call).await?;
     note(&mut figures, "peak_memory_mb", stage::peak_resident_bytes()? as f64 / 1e6);
     stage.note(last_error);
     stage.done().await?;
@@ -83,11 +93,11 @@ pub(crate) async fn run<C: Contender>(
 /// Starts calls until the backlog is gone or `window` has passed, and returns the figures and the last
 /// error. `start_call` receives the call's number, and the time at which it was due.
 async fn measure<F: Future<Output = Outcome> + Send + 'static>(
-    per_second: u32,
+    arrivals: Arrivals,
     window: Duration,
     start_call: impl Fn(u32, Instant) -> F,
 ) -> Outcome<(Figures, Option<String>)> {
-    let interval = Duration::from_secs(1) / per_second;
+    let interval = Duration::from_secs(1) / arrivals.per_second;
     let begin = Instant::now();
     let mut calls = JoinSet::new();
     let mut started: u32 = 0;
@@ -107,8 +117,8 @@ async fn measure<F: Future<Output = Outcome> + Send + 'static>(
             }
         }
         let backlog = u32::try_from(calls.len())? * interval;
-        if elapsed >= OUTAGE && backlog <= NORMAL_BACKLOG {
-            note(&mut figures, "recovery_s", (elapsed - OUTAGE).as_secs_f64());
+        if elapsed >= arrivals.outage && backlog <= NORMAL_BACKLOG {
+            note(&mut figures, "recovery_s", (elapsed - arrivals.outage).as_secs_f64());
             break;
         }
         sleep(TICK).await;
@@ -164,8 +174,14 @@ mod tests {
 
     use super::*;
 
-    const DISTINCT: Arrivals =
-        Arrivals { per_second: 5_000, hold: Duration::ZERO, names: None, limit: None };
+    const DISTINCT: Arrivals = Arrivals {
+        per_second: 5_000,
+        instances: 1,
+        outage: Duration::from_secs(8),
+        hold: Duration::ZERO,
+        names: None,
+        limit: None,
+    };
 
     /// A client that gets every lock after this delay.
     struct Delayed(Duration);
@@ -217,15 +233,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn calls_keep_arriving_until_the_backlog_is_gone_or_the_window_ends() {
-        for (blocked_seconds, recovery, calls, failures) in
-            [(11, Some(3.0), 1_101.0, 7.0), (60, None, 2_000.0, 0.0)]
-        {
+        for (outage_seconds, blocked_seconds, recovery, calls, failures) in [
+            (8, 11, Some(3.0), 1_101.0, 7.0),
+            (4, 11, Some(7.0), 1_101.0, 7.0),
+            (8, 60, None, 2_000.0, 0.0),
+        ] {
+            let outage = Duration::from_secs(outage_seconds);
+            let arrivals = Arrivals { per_second: 100, outage, ..DISTINCT };
             let unblocked = Instant::now() + Duration::from_secs(blocked_seconds);
             let call = |number, _| async move {
                 sleep_until(unblocked).await;
                 if number < 7 { Err("refused".into()) } else { Ok(()) }
             };
-            let (figures, _) = measure(100, Duration::from_secs(20), call).await.unwrap();
+            let (figures, _) = measure(arrivals, Duration::from_secs(20), call).await.unwrap();
             assert_eq!(figures.get("recovery_s").map(|it| it.round()), recovery);
             assert_eq!((figures["calls"], figures["failures"]), (calls, failures));
         }

@@ -14,12 +14,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::arrivals::{Arrivals, OUTAGE};
+pub(crate) use self::arrivals::Arrivals;
 pub(crate) use self::contended::{Competition, LockKind, ideal};
 use crate::Outcome;
 use crate::contender::behind_mutex::BehindMutex;
 use crate::contender::by_hand::Raw;
 use crate::contender::libraries::{Distributed, Quorlock, Rslock};
+use crate::contender::set_nx::SetNx;
 use crate::contender::{Contender, Name, Settings};
 use crate::stage::{FAILED, NOTED, ParentLink, RESULT, one_line};
 use crate::stats::Figures;
@@ -87,6 +88,12 @@ async fn dispatch(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
             contended::run::<BehindMutex>(job, *competition, stage).await
         }
         (Name::Raw, _) => run_load::<Raw>(job, stage).await,
+        (Name::SetNx, &Load::Arrivals(arrivals)) => {
+            arrivals::run::<SetNx<true>>(job, arrivals, stage).await
+        }
+        (Name::SetNxNoTimeout, &Load::Arrivals(arrivals)) => {
+            arrivals::run::<SetNx<false>>(job, arrivals, stage).await
+        }
         (Name::Quorlock, _) => run_load::<Quorlock<false>>(job, stage).await,
         (Name::QuorlockFenced, _) => run_load::<Quorlock<true>>(job, stage).await,
         (Name::Rslock, _) => run_load::<Rslock>(job, stage).await,

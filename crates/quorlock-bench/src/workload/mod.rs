@@ -10,7 +10,7 @@ use clap::value_parser;
 use quorlock_testkit::group::Topology;
 
 use crate::contender::Name;
-use crate::load::{Arrivals, Competition, Load, LockKind, OUTAGE};
+use crate::load::{Arrivals, Competition, Load, LockKind};
 
 /// The customary size of a Redlock deployment.
 const NODES: usize = 5;
@@ -62,8 +62,8 @@ pub(crate) struct Contention {
 pub(crate) enum Fault {
     None,
     Frozen(usize),
-    /// This many nodes are frozen, and resume after [`OUTAGE`].
-    Stalled(usize),
+    /// This many nodes are frozen, and resume after this time.
+    Stalled(usize, Duration),
     Dead(usize),
     /// One node crashes during the measurement, and restarts without its data shortly afterwards.
     Restarted,
@@ -80,6 +80,9 @@ pub(crate) struct Case {
     pub(crate) nodes: usize,
     /// The kind of group that is the only node, or `None` for independent nodes.
     pub(crate) group: Option<Topology>,
+    /// The number of cores that each node may use. Nodes with a quota run in containers, without a
+    /// proxy.
+    pub(crate) cpu_quota: Option<f64>,
     /// The round-trip delay that a proxy adds for each node. If it is zero, no proxy is used.
     pub(crate) round_trip: Duration,
     /// The node that is [much further away](crate::network::SLOW_ROUND_TRIP) than the others, from
@@ -109,6 +112,7 @@ impl Case {
             fault: Fault::None,
             nodes: NODES,
             group: None,
+            cpu_quota: None,
             round_trip: Duration::ZERO,
             slow_node: None,
             default_retry: false,
@@ -138,6 +142,11 @@ impl Case {
         self
     }
 
+    /// Returns whether this case needs a particular backend, and is skipped without it.
+    pub(crate) fn may_be_skipped(&self) -> bool {
+        self.group.is_some() || self.cpu_quota.is_some()
+    }
+
     /// Returns whether the figures of this case are divided by those of `other`.
     pub(crate) fn is_compared_with(&self, other: &Self) -> bool {
         let mut references = self.healthy.iter().chain(&self.separate);
@@ -151,7 +160,9 @@ impl Case {
             Load::Contended(competition) => competition.clients,
             Load::Paced { handles } => handles,
             Load::Waiting { names, .. } => 2 * names,
-            Load::Arrivals(arrivals) => arrivals.per_second as usize * OUTAGE.as_secs() as usize,
+            Load::Arrivals(arrivals) => {
+                arrivals.per_second as usize * arrivals.outage.as_secs() as usize
+            }
             Load::Held { .. } => 1,
         }
     }
@@ -291,18 +302,26 @@ fn faults(scale: Scale) -> Vec<Case> {
 
 /// Measures how a service with steady arrivals recovers after a majority of its nodes was frozen.
 fn outage(scale: Scale) -> Vec<Case> {
+    /// The default CPU limit of Bitnami's Redis chart.
+    const SMALL_SERVER_CORES: f64 = 0.15;
     let case = |nodes: usize, arrivals: Arrivals| Case {
         // The first two figures are plotted, which rules out a time that can be infinite.
         shown: &["failures", "peak_memory_mb", "recovery_s", "calls", "unfinished"],
         nodes,
-        fault: Fault::Stalled(nodes / 2 + 1),
+        fault: Fault::Stalled(nodes / 2 + 1, arrivals.outage),
         default_retry: true,
-        window: OUTAGE + Duration::from_secs(if scale.quick { 8 } else { 20 }),
+        window: arrivals.outage + Duration::from_secs(if scale.quick { 8 } else { 20 }),
         contenders: vec![Name::Raw, Name::Quorlock, Name::Rslock],
         ..Case::new("outage", outage_name(nodes, arrivals), Load::Arrivals(arrivals), scale)
     };
-    let distinct =
-        Arrivals { per_second: 5_000, hold: Duration::from_millis(5), names: None, limit: None };
+    let distinct = Arrivals {
+        per_second: 5_000,
+        instances: 1,
+        outage: Duration::from_secs(8),
+        hold: Duration::from_millis(5),
+        names: None,
+        limit: None,
+    };
     let repeated = Arrivals { names: Some(2_000), ..distinct };
     let mut cases = Vec::new();
     for arrivals in [distinct, repeated, repeated.with_advised_limit()] {
@@ -314,6 +333,19 @@ fn outage(scale: Scale) -> Vec<Case> {
         let slow = Arrivals { hold: Duration::from_millis(50), ..repeated };
         cases.push(case(3, slow.with_advised_limit()));
     }
+    let fleet = Arrivals {
+        per_second: 1_000,
+        instances: 20,
+        outage: Duration::from_secs(4),
+        names: Some(300),
+        ..distinct
+    };
+    cases.push(Case {
+        name: format!("fleet of {}, 1 node with {SMALL_SERVER_CORES} cores", fleet.instances),
+        cpu_quota: Some(SMALL_SERVER_CORES),
+        contenders: vec![Name::SetNx, Name::SetNxNoTimeout, Name::Quorlock],
+        ..case(1, fleet)
+    });
     cases
 }
 
