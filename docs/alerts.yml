@@ -44,6 +44,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.node }} fails requests. Run `quorlock doctor`.
+      - alert: QuorlockOverloaded
+        expr: sum(increase(quorlock_overloads_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Lock attempts were so slow that waiting calls had to poll. Check the servers' CPU use.
       - alert: QuorlockJobFailed
         expr: sum(increase(quorlock_jobs_failed_total[1h])) > 0
         labels: {severity: warning}

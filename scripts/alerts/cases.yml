@@ -48,6 +48,21 @@ tests:
             exp_annotations:
               summary: New locks are failing, or will if one more node fails. Run `quorlock status`.
 
+  - name: an overload of a fleet is one alert, which ends by itself
+    interval: 1m
+    input_series:
+      - {series: 'quorlock_overloads_total{instance="a"}', values: 0x9 1x30}
+      - {series: 'quorlock_overloads_total{instance="b"}', values: 0x9 1x30}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: QuorlockOverloaded, exp_alerts: []}
+      - eval_time: 12m
+        alertname: QuorlockOverloaded
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: Lock attempts were so slow that waiting calls had to poll. Check the servers' CPU use.
+      - {eval_time: 30m, alertname: QuorlockOverloaded, exp_alerts: []}
+
   - name: a node that fails requests is reported, unless another alert covers it
     interval: 1m
     input_series:

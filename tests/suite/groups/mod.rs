@@ -10,6 +10,7 @@ mod few_sentinels;
 mod maintenance;
 mod max_ttl;
 mod objections;
+mod overload;
 mod real;
 mod scripted;
 mod setup;

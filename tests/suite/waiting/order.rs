@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::support::embedded::{clients, handle, handle_with_retry};
-use crate::support::waiters::{FALLBACK_POLL, queue_entries, spawn_waiter};
+use crate::support::waiters::{FALLBACK_POLL, queue_entries, rounds, spawn_waiter};
 use crate::support::{MS, TTL, pipes};
 
 const HOLD: Duration = Duration::from_millis(50);
@@ -283,6 +283,24 @@ async fn a_call_that_an_older_one_displaces_gives_up_its_entry() {
     sleep(MS).await;
     assert!(timeout(MS, &mut older).await.is_err());
     assert_eq!(queue_entries(&nodes), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn canceling_a_displaced_call_lets_no_younger_call_make_an_attempt() {
+    let (nodes, net, _) = pipes(1);
+    let _guard = handle(&nodes, &net).lock("r").await.unwrap();
+    let other = handle(&nodes, &net);
+    let mut older = other.lock("r").into_future();
+    assert!(futures::FutureExt::now_or_never(&mut older).is_none());
+    sleep(MS).await;
+    let displaced = spawn_waiter(&other);
+    sleep(100 * MS).await;
+    let _youngest = spawn_waiter(&other);
+    assert!(timeout(10 * MS, &mut older).await.is_err());
+    let attempts = rounds(&nodes);
+    displaced.abort();
+    assert!(timeout(10 * MS, &mut older).await.is_err());
+    assert_eq!(rounds(&nodes), attempts);
 }
 
 #[tokio::test(start_paused = true)]

@@ -21,6 +21,7 @@ use crate::lock::guard::Guard;
 use crate::lock::hold::renewer::{AutoRenew, Renewer};
 use crate::lock::hold::{HeldLock, no_quorum};
 use crate::lock::wait::local_queue::LocalQueues;
+use crate::lock::wait::overload::Overload;
 use crate::lock::wait::removals::WaiterKeys;
 use crate::lock::wait::retry_limit::RetryLimit;
 use crate::lock::wait::slots::Slots;
@@ -72,6 +73,7 @@ pub(crate) struct Client {
     pub(crate) slots: Slots,
     pub(crate) reads: Reads,
     pub(crate) round_trip: AverageRoundTrip,
+    pub(crate) overload: Overload,
     pub(crate) retry_limit: RetryLimit,
     pub(crate) closing: CloseSignal,
     #[cfg(feature = "schedule")]
@@ -111,6 +113,7 @@ impl Client {
             slots: Slots::default(),
             reads: Reads::default(),
             round_trip: AverageRoundTrip::default(),
+            overload: Overload::default(),
             retry_limit: RetryLimit::new(),
             closing: CloseSignal::default(),
             #[cfg(feature = "schedule")]
@@ -148,6 +151,12 @@ impl Client {
     /// `wait` must therefore return to the scheduler by itself, and never include the user's work.
     pub(crate) async fn unless_closed<T>(&self, wait: impl Future<Output = T>) -> Result<T, Error> {
         unconstrained(self.closing.unless(wait)).await.ok_or(Error::Closed)
+    }
+
+    /// Records how long an attempt took that reached a quorum at `now`.
+    pub(crate) fn note_round_trip(&self, took: Duration, time_limit: Duration, now: Instant) {
+        self.round_trip.note(took, time_limit);
+        self.overload.note_attempt(took, self.round_trip.average(), now);
     }
 
     pub(crate) fn statuses(&self) -> Vec<NodeStatus> {

@@ -14,6 +14,7 @@ const ACQUIRE_SECONDS: &str = "quorlock_acquire_seconds";
 const ACQUIRE_MARGIN: &str = "quorlock_acquire_margin";
 const DENIED: &str = "quorlock_denied_total";
 const ACQUIRE_FAILURES: &str = "quorlock_acquire_failures_total";
+const OVERLOADS: &str = "quorlock_overloads_total";
 const EXTENDED: &str = "quorlock_extended_total";
 const EXTEND_FAILURES: &str = "quorlock_extend_failures_total";
 const LOST: &str = "quorlock_lost_total";
@@ -44,6 +45,7 @@ const COUNTERS: &[(&str, &str)] = &[
     (ACQUIRED, "Locks acquired."),
     (DENIED, "Attempts denied because another client held the lock or was competing for it."),
     (ACQUIRE_FAILURES, "Failed attempts to acquire a lock, by reason."),
+    (OVERLOADS, "Overloads, during which waiting calls poll instead of queuing."),
     (EXTENDED, "Successful lock renewals."),
     (EXTEND_FAILURES, "Renewals that failed while the lock was still valid."),
     (LOST, "Held locks that were lost, by reason."),
@@ -129,6 +131,7 @@ impl MetricsObserver {
         for name in [
             ACQUIRED,
             DENIED,
+            OVERLOADS,
             EXTENDED,
             EXTEND_FAILURES,
             RELEASED,
@@ -176,6 +179,7 @@ impl Observer for MetricsObserver {
                 count(ACQUIRE_FAILURES, &[("reason", reason)], 1);
                 count_failures(failures);
             }
+            Event::OverloadDetected { .. } => count(OVERLOADS, &[], 1),
             Event::Extended { .. } => count(EXTENDED, &[], 1),
             Event::ExtendFailed { failures, .. } => {
                 count(EXTEND_FAILURES, &[], 1);

@@ -381,6 +381,20 @@ pub enum Event {
         /// The name of the node.
         node: Arc<str>,
     },
+    /// This handle is overloaded: many of its locks are contended, and its attempts take much longer
+    /// than usual. Its waiting calls now poll, which costs the servers less than queuing, but keeps
+    /// no order with other handles. Locks remain exclusive.
+    ///
+    /// The likely causes are a server that has stalled or lacks CPU time, a slower network, and a
+    /// busy or blocked async runtime. The calls queue again as soon as the delay has passed. This
+    /// event is repeated only after 30 seconds without a severe delay.
+    #[non_exhaustive]
+    OverloadDetected {
+        /// How long the handle's latest attempts took.
+        round_trip: Duration,
+        /// The lowest average duration of the handle's attempts in the last few minutes.
+        usual_round_trip: Duration,
+    },
 }
 
 /// The observer of a handle, if it has one.

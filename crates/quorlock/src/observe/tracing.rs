@@ -20,7 +20,7 @@ use crate::runtime::lock;
 ///
 /// | Level | Events |
 /// |---|---|
-/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeFailing`, `NodeFailedOver`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `OldClusterMember`, `RaisingMaxTtl`, `JobFailed`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
+/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeFailing`, `NodeFailedOver`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `OldClusterMember`, `RaisingMaxTtl`, `JobFailed`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped`, `OverloadDetected` |
 /// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeRecovered`, `NodeKeepsLocks`, `Repaired`, `JobSucceeded` |
 /// | `DEBUG` | All other events |
 ///
@@ -84,6 +84,9 @@ impl Observer for TracingObserver {
             }
             Event::HeldAfterClose { resources } => {
                 warn!(target: "quorlock", %resources, "lock still held after close");
+            }
+            Event::OverloadDetected { round_trip, usual_round_trip } => {
+                log_overload(*round_trip, *usual_round_trip);
             }
             Event::NodeFailedOver { node, primary, epoch } => log_failover(node, primary, *epoch),
             Event::RaisingMaxTtl { node, from, to } => {
@@ -195,6 +198,11 @@ fn log_loss(
     let stood_still = stood_still.map(|span| format!("{span:.1?}"));
     let hint = is_renewal_unsent.then_some("the renewal was never sent; check for blocking code");
     warn!(target: "quorlock", %resources, %reason, failed, stood_still, hint, "lost");
+}
+
+fn log_overload(round_trip: Duration, usual_round_trip: Duration) {
+    let hint = "check for a stalled server, its CPU limit, a slow network, or a busy async runtime";
+    warn!(target: "quorlock", ?round_trip, ?usual_round_trip, hint, "overloaded, so waiting calls poll instead of queuing");
 }
 
 fn log_failover(node: &str, primary: &str, epoch: u64) {
@@ -393,6 +401,17 @@ mod tests {
             "WARN quorlock: pending release dropped node=n",
         ];
         assert_eq!(logged(LevelFilter::DEBUG, &events), expected);
+    }
+
+    #[test]
+    fn an_overload_is_a_warning_that_names_its_likely_causes() {
+        let warnings = warnings_for(&[Event::OverloadDetected {
+            round_trip: Duration::from_millis(350),
+            usual_round_trip: Duration::from_millis(2),
+        }]);
+        let expected = "WARN quorlock: overloaded, so waiting calls poll instead of queuing \
+            round_trip=350ms usual_round_trip=2ms hint=\"check for a stalled server";
+        assert!(matches!(&warnings[..], [it] if it.starts_with(expected)), "{warnings:?}");
     }
 
     #[test]

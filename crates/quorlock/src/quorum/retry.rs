@@ -27,6 +27,10 @@ use crate::runtime::Entropy;
 /// attempts with errors, it slows down to one attempt a second. Any other policy applies to the whole
 /// wait.
 ///
+/// The policy does not affect the pauses between the polls of an
+/// [overloaded](crate::Event::OverloadDetected) handle, or the additional pauses of many calls that
+/// have timed out.
+///
 /// Set the policy with [`Builder::retry`](crate::Builder::retry).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retry {

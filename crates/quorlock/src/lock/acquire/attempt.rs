@@ -72,7 +72,7 @@ fn on_success(
     acquired: Acquired,
 ) -> Guard {
     let Acquired { at, took, votes, margin, rounds, .. } = acquired;
-    client.round_trip.note(took, time_limit);
+    client.note_round_trip(took, time_limit, at);
     let held = HeldLock::new(
         &client.nodes,
         params.spec.clone(),

@@ -24,7 +24,7 @@ pub(crate) fn on_failure(
     match failure {
         AcquireFailure::Denied { took, .. } => {
             if let Some(took) = took {
-                client.round_trip.note(*took, time_limit);
+                client.note_round_trip(*took, time_limit, client.nodes.clock.now());
             }
             client.nodes.events.emit(|| Event::Denied { resources: resources() });
         }

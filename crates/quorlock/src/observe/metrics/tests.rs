@@ -120,6 +120,10 @@ fn one_of_each() -> Vec<Event> {
         Event::NodeKeepsLocks { node: node("b:1/0") },
         Event::OldConnectionLeft { node: node("a:1/0") },
         Event::OwedReleaseDropped { node: node("b:1/0") },
+        Event::OverloadDetected {
+            round_trip: Duration::from_secs(1),
+            usual_round_trip: Duration::ZERO,
+        },
     ]
 }
 
@@ -144,6 +148,7 @@ fn metrics_without_a_node_label_start_at_zero() {
         "quorlock_lost_total expired",
         "quorlock_lost_total majority_gone",
         "quorlock_lost_total max_hold",
+        "quorlock_overloads_total",
         "quorlock_released_total",
         "quorlock_successes_pending_total",
         "quorlock_taken_up_total",
@@ -192,6 +197,7 @@ fn every_event_updates_its_metrics() {
         "quorlock_node_votes b:1/0 0",
         "quorlock_node_votes c:1/0 0",
         "quorlock_old_connections_left_total a:1/0 1",
+        "quorlock_overloads_total 1",
         "quorlock_owed_releases_total a:1/0 7",
         "quorlock_release_left_seconds [0.0]",
         "quorlock_released_total 1",

@@ -1,6 +1,7 @@
 //! Tests the backoff, the wait timeout and the average round-trip time.
 
 use super::*;
+use crate::quorum::retry::Retry;
 use crate::runtime::clock::{Clock, SystemClock};
 
 const MS: Duration = Duration::from_millis(1);
@@ -136,5 +137,29 @@ fn the_quorums_of_other_calls_extend_the_default_wait_to_at_most_twenty_seconds(
         limit.note_quorum_of_other_call(at(quorum));
         let plan = limit.plan_permit_wait(at(100), at(deadline - 1));
         assert_eq!(plan, PermitWait::Until(at(deadline)), "{wait_for:?} {failing_since} {quorum}");
+    }
+}
+
+#[test]
+fn retries_are_spread_over_the_length_of_the_outage_up_to_a_limit_and_leave_time_for_more() {
+    let start = SystemClock.now();
+    let entropy = Entropy::seeded(1);
+    for (failing_for, wait_for, longest) in
+        [(0, 10_000, 0), (300, 10_000, 300), (5_000, 10_000, 1_500), (5_000, 5_400, 200)]
+    {
+        let mut pacing = Pacing {
+            limit: WaitLimit::new(start, Some(wait_for * MS)),
+            delays: Retry::DEFAULT.delays(MS, &entropy),
+            entropy: &entropy,
+            backoff_unit: MS,
+            is_untried: false,
+            has_default_retry: true,
+        };
+        pacing.limit.note_no_quorum(start);
+        let now = start + failing_for * MS;
+        let ends = (0..1_000).filter_map(|_| pacing.spread_out_until(now));
+        let pause = ends.max().unwrap() - now;
+        let expected = longest * MS * 9 / 10..=longest * MS;
+        assert!(expected.contains(&pause), "{failing_for} {wait_for}: {pause:?}");
     }
 }

@@ -1,0 +1,146 @@
+//! Tests that a fleet of handles recovers from a stall on servers with a finite capacity.
+
+#![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorlock::{Error, Guard, Redlock};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::simulation::Dice;
+use tokio::time::{Instant, sleep};
+
+use crate::support::{MAX_TTL, MS, pipes};
+
+const SECOND: Duration = Duration::from_secs(1);
+const HOLD: Duration = Duration::from_millis(5);
+const LEADER_TTL: Duration = Duration::from_secs(10);
+
+/// A service whose instances share nothing but their servers.
+#[derive(Clone, Copy)]
+struct Fleet {
+    nodes: usize,
+    handles: usize,
+    /// The time between two calls, which go to random handles for random names.
+    interval: Duration,
+    names: usize,
+    ttl: Duration,
+    per_command: Duration,
+    per_script: Duration,
+    stall: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Tally {
+    unfinished: u32,
+    failed: u32,
+    held: BTreeSet<String>,
+    overlaps: u32,
+}
+
+type SharedTally = Arc<Mutex<Tally>>;
+
+impl Fleet {
+    /// Stalls the servers under steady arrivals. Asserts that the backlog drains `within` that time
+    /// after the stall, without a failed call, a lost lock or a second holder.
+    async fn assert_recovery(self, within: Duration) {
+        let (nodes, ..) = pipes(self.nodes);
+        for node in &nodes {
+            node.add_native_delete("delex");
+            node.limit_capacity(self.per_command, self.per_script);
+        }
+        let mut handles = Vec::new();
+        let mut leaders: Vec<Guard> = Vec::new();
+        for number in 0..self.handles {
+            let redlock = self.connect(&nodes).await;
+            leaders.push(redlock.lock(format!("leader{number}")).ttl(LEADER_TTL).await.unwrap());
+            handles.push(redlock);
+        }
+        let tally = SharedTally::default();
+        let arrivals = tokio::spawn(self.keep_calling(handles, Arc::clone(&tally)));
+        let backlog = || self.interval * tally.lock().unwrap().unfinished;
+
+        sleep(2 * SECOND).await;
+        assert!(backlog() < 100 * MS, "the servers should keep up before the stall: {tally:?}");
+        nodes.iter().for_each(EmbeddedNode::pause);
+        sleep(self.stall).await;
+        nodes.iter().for_each(EmbeddedNode::resume);
+        let resumed = Instant::now();
+        while backlog() > 250 * MS {
+            assert!(resumed.elapsed() < within, "no recovery: {tally:?}");
+            sleep(100 * MS).await;
+        }
+        arrivals.abort();
+
+        assert!(leaders.iter().all(Guard::is_valid), "a held lock was lost");
+        let tally = tally.lock().unwrap();
+        assert_eq!((tally.failed, tally.overlaps), (0, 0));
+    }
+
+    async fn connect(self, nodes: &[EmbeddedNode]) -> Redlock {
+        let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url));
+        let builder = builder.max_ttl(MAX_TTL).ttl(self.ttl);
+        let redlock = PipeNet::new(nodes.iter().cloned()).attach(builder).build().unwrap();
+        redlock.connect().await.unwrap();
+        redlock
+    }
+
+    async fn keep_calling(self, handles: Vec<Redlock>, tally: SharedTally) {
+        let mut dice = Dice::new(1, "arrivals");
+        let mut ticks = tokio::time::interval(self.interval);
+        loop {
+            ticks.tick().await;
+            let redlock = handles[dice.below(handles.len())].clone();
+            let name = format!("name{}", dice.below(self.names));
+            let tally = Arc::clone(&tally);
+            tally.lock().unwrap().unfinished += 1;
+            tokio::spawn(async move {
+                let result = call(&redlock, name, &tally).await;
+                let mut tally = tally.lock().unwrap();
+                tally.unfinished -= 1;
+                tally.failed += u32::from(result.is_err());
+            });
+        }
+    }
+}
+
+async fn call(redlock: &Redlock, name: String, tally: &SharedTally) -> Result<(), Error> {
+    let _guard = redlock.lock(&name).await?;
+    let is_alone = tally.lock().unwrap().held.insert(name.clone());
+    sleep(HOLD).await;
+    let mut tally = tally.lock().unwrap();
+    tally.overlaps += u32::from(!is_alone);
+    tally.held.remove(&name);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_queues_of_a_fleet_do_not_keep_a_small_server_saturated() {
+    let fleet = Fleet {
+        nodes: 1,
+        handles: 10,
+        interval: 5 * MS,
+        names: 100,
+        ttl: 10 * SECOND,
+        per_command: Duration::from_micros(60),
+        per_script: Duration::from_micros(1_000),
+        stall: 3 * SECOND,
+    };
+    fleet.assert_recovery(8 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_probes_of_a_fleet_do_not_keep_small_servers_saturated() {
+    let fleet = Fleet {
+        nodes: 3,
+        handles: 16,
+        interval: 12 * MS,
+        names: usize::MAX,
+        ttl: 2 * SECOND,
+        per_command: Duration::from_micros(100),
+        per_script: Duration::from_micros(400),
+        stall: 4 * SECOND,
+    };
+    fleet.assert_recovery(6 * SECOND).await;
+}
