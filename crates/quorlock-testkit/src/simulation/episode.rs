@@ -1,13 +1,14 @@
 //! Provides what the `fairness` and `progress` episodes share: their clients, nodes and margins.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorlock::Redlock;
-use tokio::time::sleep;
+use quorlock::{Event, Observer, Redlock};
+use tokio::time::{Instant, sleep};
 
 use super::process::{PausedClock, Process, WallClock};
 use crate::embedded::{EmbeddedNode, PipeNet};
+use crate::proxy::wire::lock;
 
 /// The request timeout that the library derives from its default TTL.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -32,6 +33,19 @@ pub(super) struct Client {
     pub(super) redlock: Redlock,
     pub(super) process: Process,
     pub(super) net: PipeNet,
+    pub(super) overloads: Arc<Overloads>,
+}
+
+/// The times at which a handle has reported an overload.
+#[derive(Default)]
+pub(super) struct Overloads(pub(super) Mutex<Vec<Instant>>);
+
+impl Observer for Overloads {
+    fn observe(&self, event: &Event) {
+        if matches!(event, Event::OverloadDetected { .. }) {
+            lock(&self.0).push(Instant::now());
+        }
+    }
 }
 
 impl Client {
@@ -48,15 +62,17 @@ impl Client {
             net.relay(&node.name()).slow(*round_trip / 2);
         }
         let process = Process::new(WallClock::accurate());
+        let overloads = Arc::<Overloads>::default();
         let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url))
             .connector(Arc::new(net.clone()))
             .spawner(Arc::new(process.clone()))
             .ttl(ttl)
             .max_ttl(ttl)
             .time_limit(REQUEST_TIMEOUT)
+            .observer(Arc::clone(&overloads))
             .seed(seed);
         let redlock = builder.build().expect("the episode's client settings are valid");
-        Self { redlock, process, net }
+        Self { redlock, process, net, overloads }
     }
 
     pub(super) async fn connected(self) -> Self {

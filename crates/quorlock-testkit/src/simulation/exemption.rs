@@ -74,6 +74,9 @@ pub enum Exemption {
     SuspectedFailover,
     /// A call waited for a handle's first connection, whose timeout had restarted with each reply.
     SlowHandshake,
+    /// A call overtook a waiter of another handle, and one of the two handles had reported an overload
+    /// in the last 30 seconds.
+    Overload,
 }
 
 impl Exemption {
@@ -109,6 +112,7 @@ impl Exemption {
         Self::AnotherSlotFree,
         Self::NoQueue,
         Self::PartialView,
+        Self::Overload,
     ];
 
     /// Returns a short description, which is also the exemption's key in
@@ -146,6 +150,7 @@ impl Exemption {
             Self::AnotherSlotFree => "G10: overtaken with another slot free",
             Self::NoQueue => "G10: overtaken without a queue",
             Self::PartialView => "G10: overtaken behind a cut-off waiter",
+            Self::Overload => "G10: overtaken in a reported overload",
         }
     }
 }

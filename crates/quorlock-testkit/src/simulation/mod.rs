@@ -21,6 +21,7 @@
 //! | Holding a lock while every reply is late | `slow_period` |
 //! | Resuming another client's lease | `transfer` |
 //! | Holding thousands of concurrent locks | `burst` |
+//! | Polling under overload | `overload` |
 //! | The order in which waiters acquire a lock | `fairness`, `episode` |
 //! | How soon waiters acquire a lock under faults | `progress`, `episode` |
 //! | Failovers and restarts of nodes that include a Sentinel group | `groups` |
@@ -47,6 +48,7 @@ mod once;
 mod operation_plan;
 mod outage;
 mod outcome;
+mod overload;
 mod plan;
 mod process;
 mod progress;

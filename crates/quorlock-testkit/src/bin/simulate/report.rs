@@ -21,7 +21,7 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 77] = [
+const COMMON: [&str; 80] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
@@ -66,6 +66,9 @@ const COMMON: [&str; 77] = [
     "lost: majority gone",
     "lost: maximum hold",
     "outage survived",
+    "overload poll",
+    "overload poll, order checked",
+    "overloaded client",
     "slow period survived",
     "progress with a permanent reader",
     "progress in a partial partition",
@@ -124,7 +127,7 @@ const BEYOND: &str = "clock anomaly";
 
 /// Returns whether only an episode can have this outcome.
 fn is_from_an_episode(outcome: &str) -> bool {
-    ["change of ", "direct handover, ", "fairness ", "progress ", "group: "]
+    ["change of ", "direct handover, ", "fairness ", "overload poll, ", "progress ", "group: "]
         .iter()
         .any(|prefix| outcome.starts_with(prefix))
 }

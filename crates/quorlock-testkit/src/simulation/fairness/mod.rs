@@ -7,6 +7,7 @@
 //! 2. Waiters are killed or frozen ahead of a live one, while other traffic continues.
 //!
 //! A further episode checks the order while one handle passes the lock between its own tasks.
+//! Another checks it during and after an overload.
 //!
 //! `stage` runs the calls and logs them, and `rules` checks the log.
 
@@ -16,9 +17,10 @@ mod stage;
 use std::time::Duration;
 
 use futures::future::join_all;
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use self::rules::{Call, Log};
+use self::rules::{Call, Log, OVERLOAD_MEMORY};
 use self::stage::{Stage, Task, Wait};
 use super::outcome::{Finding, Outcome};
 use super::plan::{Dice, Plan};
@@ -27,6 +29,11 @@ use super::plan::{Dice, Plan};
 const SHARE: f64 = 0.08;
 /// The same for episodes with a busy handle, which are much cheaper.
 const BUSY_HANDLE_SHARE: f64 = 0.25;
+/// The same for episodes with an overload.
+const OVERLOAD_SHARE: f64 = 0.04;
+/// A round trip that begins an overload, and one that only prolongs it.
+const SEVERE_ROUND_TRIP: Duration = Duration::from_millis(300);
+const MILD_ROUND_TRIP: Duration = Duration::from_millis(70);
 /// A call that waits for this long is considered stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(18);
 const RESETS: &str = "connection resets";
@@ -70,6 +77,49 @@ pub(super) async fn run_busy_handle(plan: &Plan, is_forced: bool, outcome: &mut 
     outcome.findings.extend(Log::new(&calls, round_trip).check_order(&mut outcome.census));
     outcome.findings.extend(stage.panics().map(|message| Finding::panic(&message)));
     outcome.census.count_many("direct handover, order checked", stage.direct_handovers());
+}
+
+/// Like [`run`], for the episode in which some handles are overloaded. The tasks compete once during
+/// the overload, and once after it, when the order must hold again.
+pub(super) async fn run_overload(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
+    let mut dice = plan.dice("fairness with an overload");
+    if !dice.chance(OVERLOAD_SHARE) && !is_forced {
+        return;
+    }
+    let mut stage = Stage::new(plan.nodes, &mut dice);
+    let mut tasks = Vec::new();
+    let mut overloaded = Vec::new();
+    for _ in 0..2 + dice.below(2) {
+        let client = stage.add_client(&mut dice).await;
+        if overloaded.is_empty() || dice.chance(0.3) {
+            overloaded.push(client);
+        }
+        for _ in 0..2 {
+            tasks.push(Task {
+                start: MILD_ROUND_TRIP.mul_f64(dice.within(0.0, 20.0)),
+                hold: MILD_ROUND_TRIP * dice.pick(&[0, 1, 3, 9]).unwrap_or(0),
+                calls: 2,
+                ..Task::once(client, dice.chance(0.3))
+            });
+        }
+    }
+    stage.set_round_trip(stage.round_trip).await;
+    stage.set_round_trip(SEVERE_ROUND_TRIP).await;
+    for is_overloaded in [true, false] {
+        let standbys: Vec<_> = overloaded.iter().map(|it| stage.spawn_standbys(*it)).collect();
+        sleep(2 * SEVERE_ROUND_TRIP).await;
+        stage.set_round_trip(MILD_ROUND_TRIP).await;
+        let calls = run_tasks(&mut stage, tasks.clone(), &mut dice).await;
+        let log = Log::new(&calls, MILD_ROUND_TRIP).with_overloads(stage.overloads());
+        outcome.findings.extend(log.check_exclusion());
+        outcome.findings.extend(log.check_order(&mut outcome.census));
+        standbys.iter().for_each(JoinHandle::abort);
+        if is_overloaded {
+            sleep(OVERLOAD_MEMORY).await;
+        }
+    }
+    outcome.findings.extend(stage.panics().map(|message| Finding::panic(&message)));
+    outcome.census.count_many("overload poll, order checked", stage.overload_polls());
 }
 
 /// Lets several handles with one or two tasks each compete for the lock, and returns their calls.

@@ -20,6 +20,15 @@ const HANDSHAKE: u32 = 6;
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// How long a dead waiter can keep its position.
 const ENTRY_TTL: Duration = Duration::from_secs(3);
+/// How long a handle may poll after a severe delay.
+pub(super) const OVERLOAD_MEMORY: Duration = Duration::from_secs(30);
+
+/// An overload that a client reported.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Overload {
+    pub(super) client: usize,
+    pub(super) reported: Duration,
+}
 
 /// One call that requested the lock. Times count from the start of the episode.
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +58,7 @@ pub(super) struct Log<'a> {
     /// The holds, in the order in which they began.
     holds: Vec<Hold<'a>>,
     round_trip: Duration,
+    overloads: Vec<Overload>,
 }
 
 impl<'a> Log<'a> {
@@ -58,7 +68,26 @@ impl<'a> Log<'a> {
         };
         let mut holds: Vec<_> = calls.iter().filter_map(hold).collect();
         holds.sort_by_key(|hold| hold.from);
-        Self { calls, holds, round_trip }
+        Self { calls, holds, round_trip, overloads: Vec::new() }
+    }
+
+    /// Allows the handles that have reported these overloads to keep no order with other handles.
+    pub(super) fn with_overloads(self, overloads: Vec<Overload>) -> Self {
+        Self { overloads, ..self }
+    }
+
+    /// Checks that only readers have held the lock together. This has no exemption.
+    pub(super) fn check_exclusion(&self) -> Option<Finding> {
+        for (index, earlier) in self.holds.iter().enumerate() {
+            for later in &self.holds[index + 1..] {
+                let may_share = earlier.call.is_reader && later.call.is_reader;
+                if later.from < earlier.until && !may_share {
+                    let text = format!("{} and {}", earlier.call, later.call);
+                    return Some(self.finding("two holders", &text));
+                }
+            }
+        }
+        None
     }
 
     /// Checks that every call without a timeout acquired the lock, and that no call overtook an
@@ -71,6 +100,9 @@ impl<'a> Log<'a> {
             for hold in self.holds.iter().filter(|hold| self.overtakes(hold, waiter)) {
                 match self.judge(hold, waiter) {
                     Ok(exemption) => census.count_exemption(exemption),
+                    Err(_) if self.is_in_overload(hold, waiter) => {
+                        census.count_exemption(Exemption::Overload);
+                    }
                     Err(finding) => return Some(finding),
                 }
             }
@@ -110,6 +142,17 @@ impl<'a> Log<'a> {
         }
         let text = format!("{call} overtook {waiter}, right after {}", previous.call);
         Err(self.finding("holder did not queue", &text))
+    }
+
+    /// Returns whether `hold` and `waiter` belong to different handles, one of which has recently
+    /// reported an overload.
+    fn is_in_overload(&self, hold: &Hold<'_>, waiter: &Call) -> bool {
+        let clients = [hold.call.client, waiter.client];
+        let applies = |Overload { client, reported }: &Overload| {
+            clients.contains(client)
+                && (*reported..*reported + OVERLOAD_MEMORY).contains(&hold.from)
+        };
+        hold.call.client != waiter.client && self.overloads.iter().any(applies)
     }
 
     /// Returns whether `call` may make its last attempt at `now`, regardless of its position.

@@ -3,13 +3,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorlock::seam::guard_of;
+use futures::future::join_all;
+use quorlock::seam::{guard_of, overload_polls};
 use quorlock::{Error, Guard, Redlock};
 use tokio::io::AsyncWriteExt;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::rules::Call;
+use super::rules::{Call, Overload};
 use crate::embedded::EmbeddedNode;
 use crate::proxy::wire::lock;
 use crate::simulation::episode::{Client, direct_handovers, sleep_unless_zero, start_nodes};
@@ -17,6 +18,10 @@ use crate::simulation::plan::Dice;
 
 const NAME: &str = "queue";
 const TTL: Duration = Duration::from_secs(10);
+/// The number of contended locks that a handle needs to be overloaded.
+const STANDBYS: usize = 8;
+/// The number of attempts that bring a handle's average close to a new round trip.
+const SAMPLES: usize = 24;
 
 /// How long a call waits for the lock.
 #[derive(Clone, Copy, Debug)]
@@ -136,6 +141,49 @@ impl Stage {
     /// Returns the calls of the tasks that were spawned since the last time.
     pub(super) fn take_calls(&mut self) -> Vec<Call> {
         self.calls.drain(..).flat_map(|log| lock(&log).clone()).collect()
+    }
+
+    /// Gives every link this round-trip time, and lets each handle measure it.
+    pub(super) async fn set_round_trip(&mut self, round_trip: Duration) {
+        let earlier = std::mem::replace(&mut self.round_trip, round_trip);
+        for client in &self.clients {
+            self.nodes.iter().for_each(|node| client.net.relay(&node.name()).slow(round_trip / 2));
+        }
+        sleep(earlier).await;
+        let attempts = self.clients.iter().flat_map(|Client { redlock, .. }| {
+            let name = |number| format!("{}.{number}", redlock.id());
+            (0..SAMPLES).map(move |number| redlock.try_lock(name(number)).into_future())
+        });
+        drop(join_all(attempts).await);
+    }
+
+    /// Makes a client wait for enough other locks that a slow network overloads it.
+    pub(super) fn spawn_standbys(&self, client: usize) -> JoinHandle<()> {
+        let Client { redlock, process, .. } = &self.clients[client];
+        let mut calls = Vec::new();
+        for number in 0..STANDBYS {
+            let name = format!("standby{client}.{number}");
+            for node in &self.nodes {
+                node.run(&["SET", &name, "another client", "PX", "3600000"]);
+            }
+            calls.push(redlock.lock(name).into_future());
+        }
+        tokio::spawn(process.gated(async move { drop(join_all(calls).await) }))
+    }
+
+    /// Returns the overloads that the clients have reported.
+    pub(super) fn overloads(&self) -> Vec<Overload> {
+        let mut all = Vec::new();
+        for (client, Client { overloads, .. }) in self.clients.iter().enumerate() {
+            for at in lock(&overloads.0).iter() {
+                all.push(Overload { client, reported: *at - self.begun });
+            }
+        }
+        all
+    }
+
+    pub(super) fn overload_polls(&self) -> u64 {
+        self.clients.iter().map(|client| overload_polls(&client.redlock)).sum()
     }
 
     /// Freezes a client, or kills it and closes its connections.
