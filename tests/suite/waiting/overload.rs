@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -297,6 +298,45 @@ async fn the_readers_of_an_overloaded_handle_get_the_lock_together() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_denied_poll_is_a_single_command() {
+    let rig = Rig::new(1, DEFAULT_TTL, 0).await;
+    for number in 0..8 {
+        rig.wait_for_held_lock(Kind::Exclusive, &format!("name{number}"));
+    }
+    rig.set_round_trip(SLOW).await;
+    sleep(3 * SECOND).await;
+    let earlier = rig.nodes[0].log().len();
+    sleep(3 * SECOND).await;
+    let log = &rig.nodes[0].log()[earlier..];
+    assert!(!log.is_empty() && log.iter().all(|line| line.starts_with("SET name")), "{log:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g4_a_denied_poll_is_rolled_back_on_the_nodes_that_granted_it() {
+    let rig = Rig::overloaded(3, SLOWER).await;
+    rig.wait_for_held_lock(Kind::Exclusive, "r");
+    sleep(SECOND).await;
+    for node in &rig.nodes {
+        rig.occupy("r");
+        node.run(&["DEL", "r"]);
+        let mut values = BTreeSet::new();
+        for _ in 0..100 {
+            sleep(10 * MS).await;
+            values.extend(node.run(&["GET", "r"]).text().map(str::to_owned));
+        }
+        assert!(values.len() > 2, "a poll's key has stayed on {}: {values:?}", node.name());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_polling_call_reports_a_key_that_is_not_a_lock() {
+    let rig = Rig::overloaded(1, SLOWER).await;
+    rig.nodes[0].run(&["SET", "r", SOMEBODY]);
+    let result = timeout(5 * SECOND, rig.redlock.lock("r").into_future()).await.unwrap();
+    assert!(matches!(result, Err(Error::ForeignKey { .. })), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_oldest_reader_of_an_overloaded_handle_polls() {
     let rig = Rig::overloaded(1, SLOWER).await;
     rig.occupy("r");
@@ -358,11 +398,14 @@ async fn g10_a_poller_that_is_canceled_during_its_poll_lets_a_younger_call_try()
     // The call is waiting for its denial, or for the rollback that follows it.
     for canceled_after in [Duration::ZERO, SLOW] {
         let rig = Rig::overloaded(1, SLOW).await;
+        rig.occupy("r");
         let mut calls = Vec::new();
         for _ in 0..3 {
-            calls.push(rig.wait_for_held_lock(Kind::Exclusive, "r"));
+            calls.push(tokio::spawn(rig.redlock.lock("r").into_future()));
             sleep(SECOND).await;
         }
+        rig.free("r");
+        let _guard = calls.remove(0).await.unwrap().unwrap();
         let before = rounds(&rig.nodes);
         while rounds(&rig.nodes) == before {
             sleep(MS).await;

@@ -100,8 +100,8 @@ impl RequestOptions {
         if let Some(locks) = &mut choice {
             locks.sort_unstable_by(|one, other| one.as_slice().cmp(other.as_slice()));
         }
-        let split_timeout = None;
-        Ok((client, LockParams { spec, choice, wait_for, max_hold, auto_renew, split_timeout }))
+        let hurry = None;
+        Ok((client, LockParams { spec, choice, wait_for, max_hold, auto_renew, hurry }))
     }
 }
 

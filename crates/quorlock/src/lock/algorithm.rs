@@ -66,20 +66,27 @@ pub(crate) enum AcquireFailure {
     TooLate { took: Duration },
 }
 
+/// The shortcuts of an attempt whose caller has just been denied, and can try again.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Hurry {
+    /// How long to wait for the remaining nodes if a quorum has replied but disagrees.
+    pub(crate) split_timeout: Duration,
+    /// Whether the attempt is a poll of an overloaded handle. A node that denies a poll gets no
+    /// rollback, which would only ask it about the holder, and costs much more than the poll.
+    pub(crate) is_poll: bool,
+}
+
 /// Sends the acquire request to every node and returns as soon as the replies decide the outcome.
 ///
 /// If the lock is not acquired, or the future is dropped, any keys that were set are deleted in the
 /// background. The caller must read `start` (step 1) just before this call, with no await in
 /// between.
-///
-/// If a quorum has replied but disagrees, the remaining nodes decide the round. `split_timeout`
-/// limits the wait for them, for a caller that can try again.
 // This is not an `async fn`, because its future would then store the arguments twice.
 pub(crate) fn acquire(
     nodes: &Arc<Nodes>,
     spec: &LockSpec,
     time_limit: Duration,
-    split_timeout: Option<&Duration>,
+    hurry: Option<&Hurry>,
     lock_value: Arc<LockValue>,
     start: Instant,
 ) -> impl Future<Output = Result<Acquired, AcquireFailure>> + Send {
@@ -92,11 +99,12 @@ pub(crate) fn acquire(
         let mut broadcast = nodes.ask(nodes.all(), request, WakePolicy::Decided { needed });
         let ballot = Ballot::needing(needed, nodes);
         let counters = Counters::default();
-        let mut round = Round { undo, ballot, fence, counters, denied_by: None };
+        let mut round =
+            Round { undo, ballot, fence, counters, denied_by: None, denied: NodeSet::EMPTY };
         let end = saturating_add(start, time_limit).min(latest);
-        let is_over = match split_timeout {
-            Some(timeout) => {
-                let soon = saturating_add(start, *timeout).min(end);
+        let is_over = match hurry {
+            Some(hurry) => {
+                let soon = saturating_add(start, hurry.split_timeout).min(end);
                 Box::pin(round.is_over_by(soon, &mut broadcast)).await
             }
             None => false,
@@ -112,7 +120,7 @@ pub(crate) fn acquire(
             Box::pin(raising.certify(goal, &mut broadcast, &mut round.ballot, latest)).await;
             rounds += 1;
         }
-        round.conclude(start, end, latest, rounds)
+        round.conclude(start, end, latest, rounds, hurry.is_some_and(|hurry| hurry.is_poll))
     }
 }
 
@@ -128,7 +136,9 @@ struct Round<'a> {
     ballot: Ballot,
     fence: Option<Fence>,
     counters: Counters,
+    /// The first node that denied the request, and all that have.
     denied_by: Option<usize>,
+    denied: NodeSet,
 }
 
 impl Round<'_> {
@@ -142,6 +152,7 @@ impl Round<'_> {
             }
             Reply::Denied | Reply::HeldBack { .. } => {
                 self.denied_by.get_or_insert(index);
+                self.denied = self.denied.with(index);
                 // If the lock is acquired without this node, a repair sets the key there later.
                 self.undo.lock_value.note_gap(index);
                 Some(reply.into_failure())
@@ -171,6 +182,7 @@ impl Round<'_> {
         time_limit_end: Instant,
         latest: Instant,
         rounds: usize,
+        is_poll: bool,
     ) -> Result<Acquired, AcquireFailure> {
         let is_decided = self.ballot.tally.verdict() != Verdict::Pending;
         let verdict = self.ballot.close();
@@ -195,6 +207,14 @@ impl Round<'_> {
                 rounds,
             }),
             Verdict::Won => Err(AcquireFailure::TooLate { took }),
+            Verdict::Denied if is_poll => {
+                // Dropping `undo` rolls back the attempt on the other nodes.
+                for index in (0..nodes.len()).filter(|index| self.denied.contains(*index)) {
+                    self.undo.exclude(index);
+                }
+                let took = is_decided.then_some(took);
+                Err(AcquireFailure::Denied { took, undo: None, by: self.denied_by })
+            }
             Verdict::Denied => Err(AcquireFailure::Denied {
                 took: is_decided.then_some(took),
                 undo: Some(self.undo.send()),

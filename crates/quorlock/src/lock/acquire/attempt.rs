@@ -45,7 +45,7 @@ pub(crate) fn attempt_direct(
             &client.nodes,
             &params.spec,
             time_limit,
-            params.split_timeout.as_deref(),
+            params.hurry.as_deref(),
             lock_value,
             start,
         )

@@ -73,7 +73,7 @@ pub(crate) async fn attempt_shared(
             }
             // This task may have no other attempt, so it must wait for slow nodes.
             Err(SharedFailure::Denied { is_hurried: true, .. })
-                if params.split_timeout.is_none() && clock.now() < end => {}
+                if params.hurry.is_none() && clock.now() < end => {}
             // A failure applies to this task only if the attempt covered the task's whole
             // request timeout. An earlier attempt may have seen a holder that has since left,
             // so try again while there is time.
@@ -164,7 +164,7 @@ async fn run_shared_attempt(
     }
     Err(match failure {
         AcquireFailure::Denied { took, by, .. } => {
-            let is_hurried = took.is_none() && params.split_timeout.is_some();
+            let is_hurried = took.is_none() && params.hurry.is_some();
             SharedFailure::Denied { took, by, is_hurried }
         }
         AcquireFailure::NoQuorum(failures) => SharedFailure::NoQuorum(failures),

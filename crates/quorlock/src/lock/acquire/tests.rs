@@ -30,7 +30,7 @@ fn writer() -> LockParams {
         wait_for: None,
         max_hold: None,
         auto_renew: AutoRenew::Off,
-        split_timeout: None,
+        hurry: None,
     }
 }
 
@@ -41,8 +41,11 @@ fn waiting(ms: u32) -> LockParams {
 /// Makes a shared attempt that ends `ms` milliseconds after `start`, and returns whether it succeeds.
 async fn read(client: &Arc<Client>, is_hurried: bool, start: Instant, ms: u32) -> bool {
     let spec = LockSpec { access: Access::Shared, ..spec() };
-    let params =
-        LockParams { spec, split_timeout: is_hurried.then(|| Box::new(8 * MS)), ..writer() };
+    let params = LockParams {
+        spec,
+        hurry: is_hurried.then(|| Box::new(Hurry { split_timeout: 8 * MS, is_poll: false })),
+        ..writer()
+    };
     attempt_shared(client, &params, ms * MS, start).await.is_ok()
 }
 

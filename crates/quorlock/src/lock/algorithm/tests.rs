@@ -414,7 +414,7 @@ async fn g7_a_round_stops_waiting_after_a_third_of_the_ttl() {
                 &nodes,
                 &spec,
                 spec.time_limit,
-                split_timeout.as_ref(),
+                split_timeout.map(|split_timeout| Hurry { split_timeout, is_poll: false }).as_ref(),
                 lock_value(),
                 start,
             );
