@@ -331,6 +331,9 @@ async fn g4_a_denied_poll_is_rolled_back_on_the_nodes_that_granted_it() {
 #[tokio::test(start_paused = true)]
 async fn a_polling_call_reports_a_key_that_is_not_a_lock() {
     let rig = Rig::overloaded(1, SLOWER).await;
+    // The second call skips its first attempt, because this one is waiting.
+    rig.wait_for_held_lock(Kind::WaitFor(2 * SECOND), "r");
+    sleep(SECOND).await;
     rig.nodes[0].run(&["SET", "r", SOMEBODY]);
     let result = timeout(5 * SECOND, rig.redlock.lock("r").into_future()).await.unwrap();
     assert!(matches!(result, Err(Error::ForeignKey { .. })), "{result:?}");
