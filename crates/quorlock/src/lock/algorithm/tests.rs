@@ -410,14 +410,9 @@ async fn g7_a_round_stops_waiting_after_a_third_of_the_ttl() {
             scripted[0].plan(silent, [None]);
             let spec = LockSpec { fencing: Fencing::Wanted { certify_on: 2 }, ..long_timeout() };
             let start = SystemClock.now();
-            let round = super::acquire(
-                &nodes,
-                &spec,
-                spec.time_limit,
-                split_timeout.map(|split_timeout| Hurry { split_timeout, is_poll: false }).as_ref(),
-                lock_value(),
-                start,
-            );
+            let hurry = split_timeout.map(|split_timeout| Hurry { split_timeout, is_poll: false });
+            let round =
+                super::acquire(&nodes, &spec, spec.time_limit, hurry.as_ref(), lock_value(), start);
             assert!(round.await.is_err());
             assert_eq!(SystemClock.now() - start, 334 * MS, "{silent:?}");
         }
