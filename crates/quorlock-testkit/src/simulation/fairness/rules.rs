@@ -127,9 +127,7 @@ impl<'a> Log<'a> {
         if self.joins_a_reader(hold, waiter) {
             return Ok(Exemption::JoinedReader);
         }
-        // A reader may first have to await another attempt of its handle.
-        let first_attempt = self.round_trip * if call.is_reader { 2 } else { 1 };
-        if hold.from > call.began + first_attempt {
+        if hold.from > self.end_of_first_attempt(call) {
             return Err(self.finding("waiter overtaken", &format!("{call} overtook {waiter}")));
         }
         let is_earlier = |it: &&Hold<'_>| it.call.client == call.client && it.from < hold.from;
@@ -142,6 +140,23 @@ impl<'a> Log<'a> {
         }
         let text = format!("{call} overtook {waiter}, right after {}", previous.call);
         Err(self.finding("holder did not queue", &text))
+    }
+
+    /// Returns the latest time at which the first attempt of `call` ends.
+    fn end_of_first_attempt(&self, call: &Call) -> Duration {
+        if !call.is_reader {
+            return call.began + self.round_trip;
+        }
+        // A reader may first have to await another attempt of its handle. If that attempt is denied,
+        // it takes a second round trip for its rollback.
+        let mut end = call.began + 2 * self.round_trip;
+        for other in self.calls {
+            let is_sibling = other.is_reader && other.client == call.client;
+            if is_sibling && other.task != call.task && other.began <= call.began {
+                end = end.max(other.began + 3 * self.round_trip);
+            }
+        }
+        end
     }
 
     /// Returns whether `hold` and `waiter` belong to different handles, one of which has recently
