@@ -415,7 +415,7 @@ async fn g10_a_poller_that_is_canceled_during_its_poll_lets_a_younger_call_try()
         }
         sleep(canceled_after).await;
         calls[0].abort();
-        // The next attempt is on its way at once, whereas a poll would follow a pause of 25 ms.
+        // The next attempt is sent immediately, whereas a poll would first pause for 25 ms or more.
         sleep(SLOW / 2 + 5 * MS).await;
         assert_eq!(rounds(&rig.nodes), before + 2, "{canceled_after:?}");
     }
