@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, RedisResult, Value};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
 
@@ -232,9 +232,12 @@ pub(crate) async fn wait_until_ready(url: &str) -> RedisResult<()> {
 
 /// Like [`wait_until_ready`], but returns the connection on which the node replied.
 pub(crate) async fn ready_connection(url: &str) -> RedisResult<MultiplexedConnection> {
+    let started = Instant::now();
     let polling = async {
         loop {
-            if let Ok((_, connection)) = query_and_keep(url, &["PING"], PING_TIMEOUT).await {
+            // A slow node would miss a fixed timeout every time, and each new connection adds to its load.
+            let limit = PING_TIMEOUT + started.elapsed();
+            if let Ok((_, connection)) = query_and_keep(url, &["PING"], limit).await {
                 return connection;
             }
             sleep(POLL_EVERY).await;

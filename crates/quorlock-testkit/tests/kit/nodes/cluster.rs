@@ -1,5 +1,7 @@
 //! Tests the `Cluster` and `Node` APIs on every available backend.
 
+use std::time::Duration;
+
 use quorlock_testkit::{Backend, Cluster, Error, skip};
 
 use super::{SILENCE, TestResult, backends, client, responds, run_id, until};
@@ -56,6 +58,15 @@ async fn a_paused_node_does_not_reply_and_runs_buffered_commands_on_resume() -> 
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+async fn a_command_succeeds_on_a_node_that_takes_a_second_to_reply() -> TestResult {
+    let cluster = Cluster::builder(1).backend(Backend::Embedded).start().await?;
+    let node = cluster.node(0);
+    node.embedded().ok_or("the node should be embedded")?.slow(Duration::from_secs(1));
+    assert_eq!(node.command(&["SET", "k", "v"]).await?, redis::Value::Okay);
+    Ok(())
 }
 
 #[tokio::test]
