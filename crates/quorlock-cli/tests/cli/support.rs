@@ -50,13 +50,13 @@ impl Nodes {
     /// Starts `count` dedicated nodes, and bootstraps them for `prefix`. The CLI gets a generous
     /// request timeout.
     pub(crate) fn with(count: usize, prefix: &str) -> Self {
-        Self::of(Cluster::builder(count), prefix)
+        Self::of(Cluster::builder(count), prefix, 1)
     }
 
     /// Starts `count` dedicated nodes whose round trip can be changed. The CLI keeps its default
     /// request timeout.
     pub(crate) fn proxied(count: usize) -> Self {
-        Self::of(Cluster::builder(count).proxied(), "").with_default_timeout()
+        Self::of(Cluster::builder(count).proxied(), "", 1).with_default_timeout()
     }
 
     /// Leaves the request timeout unset, for a test that is about timing.
@@ -70,8 +70,9 @@ impl Nodes {
         }
     }
 
-    fn of(builder: quorlock_testkit::ClusterBuilder, prefix: &str) -> Self {
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    fn of(builder: quorlock_testkit::ClusterBuilder, prefix: &str, threads: usize) -> Self {
+        let runtime =
+            Builder::new_multi_thread().worker_threads(threads).enable_all().build().unwrap();
         let cluster = runtime.block_on(async {
             let backend = Backend::for_own_tests().await.unwrap();
             let cluster = builder.backend(backend).start().await.unwrap();
@@ -84,7 +85,8 @@ impl Nodes {
     /// Returns the nodes shared by all tests that inject no faults. Each test must use its own lock
     /// names.
     pub(crate) fn shared() -> &'static Self {
-        static SHARED: LazyLock<Nodes> = LazyLock::new(|| Nodes::with(5, ""));
+        // Many tests use these nodes at once, and their processes would starve a single thread.
+        static SHARED: LazyLock<Nodes> = LazyLock::new(|| Nodes::of(Cluster::builder(5), "", 5));
         &SHARED
     }
 
