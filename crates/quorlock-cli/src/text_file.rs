@@ -6,6 +6,7 @@ use std::io::{Read, stdin};
 use std::path::Path;
 
 use encoding_rs::{UTF_8, UTF_16BE, UTF_16LE};
+use quorlock::seam::cli::describe_file_error;
 
 use crate::one_shot::{is_stream, wait_for};
 
@@ -49,7 +50,7 @@ pub(crate) fn read_from(
 
 fn read_bytes(path: &Path, max_kib: usize) -> Result<Vec<u8>, String> {
     let shown = path.display();
-    let unreadable = |error| format!("cannot read {shown}: {error}");
+    let unreadable = |error| format!("cannot read {}", describe_file_error(path, error));
     let read = || match File::open(path) {
         Ok(file) => read_limited(file, &shown, max_kib),
         // Linux cannot reopen a socket, or a pipe that belongs to another user.

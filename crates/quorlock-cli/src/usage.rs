@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use quorlock::seam::cli::is_file_contents;
 
 use crate::config::{SETTINGS, variable_name};
 use crate::failure::Code;
@@ -22,6 +23,12 @@ pub(crate) fn report_usage(mut error: clap::Error, cli: Command) -> ExitCode {
         say(format_args!(
             "{}: a URL is in the wrong place, and is not shown because it may contain a password; \
              pass the nodes with `--nodes` or `QUORLOCK_NODES`",
+            error.kind()
+        ));
+    } else if quotes_file_contents(&error) {
+        say(format_args!(
+            "{}: it is not shown, because it looks like a file's contents or a secret; see `--help` \
+             for how to pass the file's path",
             error.kind()
         ));
     } else {
@@ -104,4 +111,14 @@ fn quotes_login(message: &str) -> bool {
     message.split_once("://").is_some_and(|(_, rest)| {
         rest.contains('@') || rest.to_ascii_lowercase().contains("password=")
     })
+}
+
+/// Returns whether a usage error quotes an unexpected argument such as a lease or a private key.
+fn quotes_file_contents(error: &clap::Error) -> bool {
+    let argument = match error.kind() {
+        ErrorKind::UnknownArgument => error.get(ContextKind::InvalidArg),
+        ErrorKind::InvalidSubcommand => error.get(ContextKind::InvalidSubcommand),
+        _ => None,
+    };
+    argument.is_some_and(|argument| is_file_contents(&argument.to_string()))
 }

@@ -10,7 +10,8 @@ use tempfile::NamedTempFile;
 use crate::support::other_process::OtherProcess;
 use crate::support::tls_proxy::TlsProxy;
 use crate::support::{
-    MAX_TTL, all_vote, builder_via, cluster, eventually, holders, node_names, plaintext_cluster,
+    Events, MAX_TTL, all_vote, builder_via, cluster, eventually, holders, node_names,
+    plaintext_cluster,
 };
 
 /// A certificate authority (CA) for one test, with a server certificate for `localhost` and a
@@ -202,6 +203,32 @@ async fn an_invalid_certificate_file_is_named_in_the_error() {
         let refused = redlock.try_lock("secret").await.unwrap_err().to_string();
         let name = file.path().to_str().expect("the path should be UTF-8");
         assert!(refused.contains(name), "{text:?}: {refused}");
+    }
+}
+
+#[tokio::test]
+async fn g8_no_error_or_event_reveals_a_private_key() {
+    let cluster = plaintext_cluster(1).await;
+    let ca = TestCa::new();
+    let urls = ca.in_front_of(&cluster).await;
+    let key = std::fs::read_to_string(&ca.client_key).unwrap();
+    let secret = key.lines().nth(2).unwrap();
+    let decimal_bytes = format!("{:?}", secret.as_bytes()).replace(['[', ']'], "");
+    let without_line_breaks = temp_file(&key.replace('\n', " "));
+    for mistake in [without_line_breaks.path(), Path::new(&key)] {
+        for index in 0..3 {
+            let mut files = [ca.root.path(), ca.client.path(), ca.client_key.path()];
+            files[index] = mistake;
+            let events = Events::default();
+            let builder = builder_via(&cluster, urls.clone()).observer(events.clone());
+            let builder = builder.tls_roots(files[0]).tls_identity(files[1], files[2]);
+            let mut shown = format!("{builder:?}");
+            let redlock = builder.build().unwrap();
+            let error = redlock.try_lock("a").await.unwrap_err();
+            shown += &format!("{error} {error:?} {redlock:?} {:?}", events.all());
+            assert!(shown.contains("cannot load TLS file"), "{shown}");
+            assert!(!shown.contains(secret) && !shown.contains(&decimal_bytes), "{shown}");
+        }
     }
 }
 

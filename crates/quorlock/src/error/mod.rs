@@ -2,6 +2,7 @@
 //! errors).
 
 mod cause;
+pub(crate) mod file;
 pub(crate) mod invalid_input;
 #[cfg(feature = "schedule")]
 mod missed;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use quorlock::Lease;
+use quorlock::seam::cli::describe_file_error;
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
@@ -64,7 +65,7 @@ impl Destination {
             return Ok(Self::Stdout);
         };
         let shown = path.display().to_string();
-        let unwritable = |error| format!("cannot write {shown}: {error}");
+        let unwritable = |error| format!("cannot write {}", describe_file_error(&path, error));
         if is_one_shot(&path) {
             let file = wait_for(&shown, || File::options().append(true).open(&path)).flatten();
             return file.map(Self::Stream).map_err(unwritable);
@@ -133,7 +134,8 @@ impl StoredLease {
         {
             return Self::parse(&read_up_to(&path, MAX_KIB)?, &shown, None);
         }
-        let file = open_locked(&path).map_err(|error| format!("cannot open {shown}: {error}"))?;
+        let file = open_locked(&path)
+            .map_err(|error| format!("cannot open {}", describe_file_error(&path, error)))?;
         Self::parse(&read_from(&file, &shown, MAX_KIB)?, &shown, Some((file, path)))
     }
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use quorlock::NodeError;
+use quorlock::seam::cli::describe_file_error;
 use quorlock::seam::cli::history::{HISTORY_PREFIX, JOB_INDEX_PREFIX, MAX_JOBS};
 use quorlock::seam::cli::transfer::RecordStore;
 use quorlock::seam::cli::{MAX_KEY_BYTES, majority};
@@ -53,7 +54,7 @@ pub(crate) fn export(config: &ConfigArgs, args: &ExportArgs) -> Result<(), Failu
     let prefix = config.key("");
     let unwritable = |error: io::Error| match error.kind() {
         ErrorKind::BrokenPipe => Failure::from(error),
-        _ => format!("cannot write {}: {error}", args.file.display()).into(),
+        _ => format!("cannot write {}", describe_file_error(&args.file, error)).into(),
     };
     let destination = Destination::open(&args.file).map_err(unwritable)?;
     with_handle(&config, async |redlock| {

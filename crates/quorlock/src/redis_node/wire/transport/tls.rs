@@ -20,6 +20,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 use tokio_rustls::rustls::{ClientConfig, Error as TlsError, RootCertStore};
 
 use crate::error::Cause;
+use crate::error::file::describe_file_error;
 use crate::redis_node::wire::transport::DOWN_BEHIND_PROXY;
 #[cfg(feature = "_tls-insecure")]
 use crate::redis_node::wire::transport::unverified::AcceptAny;
@@ -119,7 +120,7 @@ fn config(certificates: &Certificates, skips_verification: bool) -> io::Result<A
         Some((chain, key)) => {
             let client_chain = read_certificates(files, chain)?;
             let secret = PrivateKeyDer::from_pem_slice(&files.read(key)?)
-                .map_err(|error| in_file(key, error))?;
+                .map_err(|_| invalid_pem(key, "an unencrypted private key"))?;
             config.with_client_auth_cert(client_chain, secret).map_err(|error| match error {
                 TlsError::InvalidCertificate(why) => {
                     let advice = "see \"Use your own certificates\" in docs/servers.md";
@@ -162,15 +163,20 @@ fn roots(files: &Preloaded, file: Option<&Path>) -> io::Result<RootCertStore> {
 
 fn read_certificates(files: &Preloaded, file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&files.read(file)?).collect();
-    let all = all.map_err(|error| in_file(file, error))?;
+    let all = all.map_err(|_| invalid_pem(file, "certificates"))?;
     if all.is_empty() {
         return Err(in_file(file, "the file contains no certificates"));
     }
     Ok(all)
 }
 
+/// Replaces the parser's error, which can quote a whole private key.
+fn invalid_pem(file: &Path, expected: &str) -> io::Error {
+    in_file(file, format_args!("expected {expected} in PEM format, with line breaks"))
+}
+
 fn in_file(file: &Path, error: impl Display) -> io::Error {
-    let why = format!("cannot load TLS file {}: {error}", file.display());
+    let why = format!("cannot load TLS file {}", describe_file_error(file, error));
     io::Error::other(Cause::TlsFile.described_as(why))
 }
 
