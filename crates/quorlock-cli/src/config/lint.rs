@@ -38,6 +38,11 @@ pub(super) fn warnings(settings: &Settings) -> Vec<String> {
                  with {:?}",
                 value.trim()
             ));
+        } else if name == "prefix" && value.contains('#') && value.contains(char::is_whitespace) {
+            warnings.push(format!(
+                "{source}: {value:?} seems to include a comment, so it does not share locks with \
+                 clients that remove the comment"
+            ));
         }
     }
     warnings

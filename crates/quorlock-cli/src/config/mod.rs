@@ -173,6 +173,9 @@ fn variables(environment: &Environment) -> Result<Settings, String> {
         if let Some(suggestion) =
             suggestion.filter(|suggestion| suggestion != variable && !is_from_kubernetes)
         {
+            if settings::is_job_limit(&name) {
+                return Err(format!("{variable}: {}", settings::JOB_LIMITS));
+            }
             return Err(format!("{variable}: unknown setting; did you mean {suggestion}?"));
         }
     }

@@ -270,6 +270,15 @@ impl Settings {
 pub(super) const QUARANTINE_IN_URL: &str =
     "this is not a setting but a URL parameter, as in `redis://HOST?quarantine=off`";
 
+/// The message for a name such as `max_hold`. Suggesting `max_ttl` could stop all locks for hours.
+pub(super) const JOB_LIMITS: &str =
+    "unknown setting; to limit a job, pass --max-hold or --wait to `quorlock run`";
+
+/// Returns whether an unknown setting probably limits a job, and is not a misspelling of `max_ttl`.
+pub(super) fn is_job_limit(name: &str) -> bool {
+    name.starts_with("max") && !name.contains("ttl")
+}
+
 /// Returns the message for an unknown setting, with a suggestion if a known one is similar.
 fn unknown(name: &str) -> String {
     if name == "quarantine" {
@@ -277,6 +286,7 @@ fn unknown(name: &str) -> String {
     }
     let names = SETTINGS.map(|(known, _)| known);
     match nearest(name, names) {
+        Some(_) if is_job_limit(name) => JOB_LIMITS.to_owned(),
         Some(known) => format!("unknown setting; did you mean `{known}`?"),
         None => format!("unknown setting; expected one of: {}", names.join(", ")),
     }

@@ -200,6 +200,31 @@ fn misspelled_and_quoted_variables_are_rejected() {
     }
 }
 
+#[test]
+fn a_limit_for_jobs_is_not_corrected_to_max_ttl() {
+    for name in ["max_hold", "max_runtime", "max_wait"] {
+        let in_file = Host::new().with_default_file(format!("{name} = '4h'"));
+        let in_variable = Host::new().with(&variable_name(name), "4h");
+        for host in [in_file, in_variable] {
+            let error = host.error(&nodes(&[])).to_lowercase();
+            assert!(error.contains("--max-hold") && !error.contains("max_ttl"), "{error}");
+        }
+    }
+}
+
+#[test]
+fn a_comment_in_the_prefix_is_reported_and_kept() {
+    for (prefix, expected) in
+        [("shop: # production", 1), ("shop:\t#production", 1), ("shop#1:", 0), ("my shop:", 0)]
+    {
+        let host = Host::new().with("QUORLOCK_NODES", THREE).with("QUORLOCK_PREFIX", prefix);
+        let (config, warnings) = nodes(&[]).resolve_in(host.environment(), None).unwrap();
+        assert_eq!(config.key(""), prefix);
+        let reports = warnings.iter().filter(|warning| warning.contains("comment"));
+        assert_eq!(reports.count(), expected, "{prefix}: {warnings:?}");
+    }
+}
+
 #[cfg(unix)]
 #[test]
 fn a_nested_command_inherits_the_settings_unless_it_specifies_nodes() {
