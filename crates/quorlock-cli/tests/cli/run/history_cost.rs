@@ -58,3 +58,17 @@ fn ten_times_as_many_jobs_with_full_histories_take_at_most_ten_times_the_traffic
     assert!(many[0] <= 10 * few[0] && many[1] <= 10 * few[1], "{few:?} {many:?}");
     assert!(many[0] < 10 * jobs * entries.concat().len() / 2, "only the latest attempts are read");
 }
+
+#[test]
+fn no_metrics_are_printed_if_the_quorum_is_lost_after_the_jobs_are_listed() {
+    let nodes = Nodes::with(1, "");
+    if nodes.urls().starts_with("rediss") {
+        skip("the proxy cannot read encrypted requests");
+        return;
+    }
+    nodes.script("a", "false").output().unwrap();
+    let rule = Action::reject("LOADING the dataset").on("quorlock:history:a");
+    let proxy = CommandProxy::start(nodes.first_address(), rule);
+    let output = proxied(&nodes, &proxy, "jobs --prometheus").output().unwrap();
+    assert!(output.status.code() == Some(69) && output.stdout.is_empty(), "{}", text(&output));
+}
