@@ -103,16 +103,18 @@ impl WaitArgs {
     }
 }
 
-/// Awaits `lock`. If that takes long and [someone is likely to read](is_stderr_watched) standard
-/// error, prints one message that names the lock's holder or the unavailable nodes.
+/// Awaits `lock`. If that takes long, prints one message that names the lock's holder or the
+/// unavailable nodes, provided that `is_verbose` is set or [someone is likely to
+/// read](is_stderr_watched) standard error.
 pub(crate) async fn with_progress<T>(
     config: &Config,
     redlock: &Redlock,
     names: &[String],
+    is_verbose: bool,
     lock: impl Future<Output = T>,
 ) -> T {
     let report_progress = async {
-        while is_stderr_watched() {
+        while is_verbose || is_stderr_watched() {
             sleep(PROGRESS_DELAY).await;
             if let Some(reason) = wait_reason(config, redlock, names).await {
                 say(format_args!("waiting: {reason}"));

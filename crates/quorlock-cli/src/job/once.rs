@@ -92,11 +92,18 @@ impl OnceArgs {
 
     /// Chooses the scheduled run. If this start is early, first sleeps until that run is due,
     /// unless `is_forced` asks to repeat the latest run.
-    pub(crate) async fn wait_until_due(&self, is_forced: bool) -> Result<CurrentRun, String> {
+    pub(crate) async fn wait_until_due(
+        &self,
+        is_forced: bool,
+        is_verbose: bool,
+    ) -> Result<CurrentRun, String> {
         let mut current = CurrentRun { run_id: self.once.clone(), ..CurrentRun::default() };
         let Some(schedule) = self.resolve()? else { return Ok(current) };
-        let run =
-            if is_forced { schedule.latest(Timestamp::now())? } else { due_run(&schedule).await? };
+        let run = if is_forced {
+            schedule.latest(Timestamp::now())?
+        } else {
+            due_run(&schedule, is_verbose).await?
+        };
         let zone_name = zone::portable_name(schedule.zone(), Timestamp::now());
         let zone_name = zone_name.ok_or_else(|| "the time zone has no name".to_owned());
         match zone_name.and_then(|zone_name| schedule.plan(&run, &zone_name)) {
@@ -266,8 +273,8 @@ impl CurrentRun {
 }
 
 /// Returns the run that this start belongs to, once it is due.
-async fn due_run(schedule: &Schedule) -> Result<Run, String> {
-    let mut should_report = is_stderr_watched();
+async fn due_run(schedule: &Schedule, is_verbose: bool) -> Result<Run, String> {
+    let mut should_report = is_verbose || is_stderr_watched();
     loop {
         let now = Timestamp::now();
         let due = match schedule.start(now)? {

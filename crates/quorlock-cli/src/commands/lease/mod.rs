@@ -111,7 +111,8 @@ pub(crate) fn hold(config: &ConfigArgs, args: HoldArgs) -> Result<(), Failure> {
         let request = set_some(request, ttl, LockRequest::ttl);
         let limit = wait.limit().map(|limit| limit.saturating_sub(started.elapsed()));
         let request = set_some(request, limit, LockRequest::wait_for);
-        let lease = match with_progress(&config, redlock, &names, request.into_future()).await {
+        let lock = request.into_future();
+        let lease = match with_progress(&config, redlock, &names, false, lock).await {
             Err(Error::Held { .. }) if wait.no_wait && !is_stderr_watched() => {
                 return Err(Failure::new(Code::Held, ""));
             }

@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use quorlock_testkit::skip;
 use rustix::process::Signal;
 
-use crate::support::{Nodes, Started, text, zone_with};
+use crate::support::{Nodes, Started, text, until, zone_with};
 
 /// Returns the time `seconds` from now, in whole seconds.
 fn from_now(seconds: i64) -> Timestamp {
@@ -52,6 +52,14 @@ fn an_early_start_holds_no_lock_and_can_be_interrupted() {
     asleep.process().signal(Signal::TERM);
     assert!(!asleep.wait().success());
     assert_eq!(asleep.line(), "");
+}
+
+#[test]
+fn verbose_explains_the_wait_of_an_early_start() {
+    let script = "exec quorlock run --verbose --schedule 02:00 explained -- true 2>&1";
+    let run = Started::new(Nodes::shared().shell(script).env("TZ", zone_with(2, from_now(290))));
+    let line = run.line();
+    assert!(line.contains("waiting: the next run is due"), "{line}");
 }
 
 #[test]
@@ -122,6 +130,25 @@ fn a_clock_that_most_nodes_contradict_chooses_no_run() {
     }
     let unchecked = quorlock("run --schedule 02:00 --no-clock-check b -- echo ran");
     assert_eq!(unchecked, (0, "ran\n".to_owned()));
+}
+
+#[test]
+fn the_clock_is_checked_again_under_the_lock() {
+    let nodes = Nodes::with(1, "");
+    if !nodes.are_embedded() {
+        skip("this test sets the clocks of embedded nodes");
+        return;
+    }
+    nodes.query(&["SET", "a", "somebody", "EX", "3600"]);
+    let time = from_now(-60).strftime("%H:%M");
+    let script = format!("exec \"$QUORLOCK\" run --schedule '{time} UTC' a -- echo ran 2>&1");
+    let run = Started::new(&mut nodes.shell(&script));
+    let is_queued = || nodes.query(&["KEYS", "quorlock:queue:*"]) != [redis::Value::Array(vec![])];
+    until("the job waits for the lock", || is_queued().then_some(()));
+    nodes.advance_clocks(0..1);
+    nodes.query(&["DEL", "a"]);
+    let printed = run.line();
+    assert!(printed.contains("this host's clock shows"), "{printed}");
 }
 
 #[test]

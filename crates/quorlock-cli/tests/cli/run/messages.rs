@@ -92,6 +92,24 @@ fn the_reason_for_waiting_is_printed_on_a_terminal_but_not_under_cron() {
 }
 
 #[test]
+fn verbose_explains_a_wait_without_a_terminal() {
+    let nodes = Nodes::with(1, "");
+    let assert_explains = |reason: &str| {
+        for options in ["", "--once 1"] {
+            let script = format!("exec quorlock run --verbose {options} a -- true 2>&1");
+            let line = Started::new(&mut nodes.shell(&script)).line();
+            assert!(line.starts_with("quorlock: waiting: "), "{options}: {line}");
+            // A busy host may still be connecting.
+            assert!(line.contains(reason) || line.contains("too few nodes"), "{options}: {line}");
+        }
+    };
+    nodes.query(&["SET", "a", "other", "EX", "3600"]);
+    assert_explains("`a` is held by");
+    nodes.flush();
+    assert_explains("a quarantine is normal");
+}
+
+#[test]
 fn giving_up_on_a_held_lock_is_reported_on_a_terminal_but_not_under_cron() {
     let nodes = Nodes::shared();
     let holder = Started::new(&mut nodes.script("gives-up", "echo held; sleep 300"));
