@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorlock::seam::overload_polls;
 use quorlock::{Error, Guard, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::simulation::Dice;
@@ -25,6 +26,8 @@ struct Fleet {
     /// The time between two calls, which go to random handles for random names.
     interval: Duration,
     names: usize,
+    /// How many calls may hold a name at once. With more than one, the calls use `any_of`.
+    slots: usize,
     ttl: Duration,
     per_command: Duration,
     per_script: Duration,
@@ -53,7 +56,7 @@ impl Fleet {
         let mut handles = Vec::new();
         let mut leaders: Vec<Guard> = Vec::new();
         for number in 0..self.handles {
-            let redlock = self.connect(&nodes).await;
+            let redlock = connect(&nodes, self.ttl).await;
             leaders.push(redlock.lock(format!("leader{number}")).ttl(LEADER_TTL).await.unwrap());
             handles.push(redlock);
         }
@@ -78,14 +81,6 @@ impl Fleet {
         assert_eq!((tally.failed, tally.overlaps), (0, 0));
     }
 
-    async fn connect(self, nodes: &[EmbeddedNode]) -> Redlock {
-        let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url));
-        let builder = builder.max_ttl(MAX_TTL).ttl(self.ttl);
-        let redlock = PipeNet::new(nodes.iter().cloned()).attach(builder).build().unwrap();
-        redlock.connect().await.unwrap();
-        redlock
-    }
-
     async fn keep_calling(self, handles: Vec<Redlock>, tally: SharedTally) {
         let mut dice = Dice::new(1, "arrivals");
         let mut ticks = tokio::time::interval(self.interval);
@@ -96,7 +91,7 @@ impl Fleet {
             let tally = Arc::clone(&tally);
             tally.lock().unwrap().unfinished += 1;
             tokio::spawn(async move {
-                let result = call(&redlock, name, &tally).await;
+                let result = call(&redlock, &name, self.slots, &tally).await;
                 let mut tally = tally.lock().unwrap();
                 tally.unfinished -= 1;
                 tally.failed += u32::from(result.is_err());
@@ -105,8 +100,25 @@ impl Fleet {
     }
 }
 
-async fn call(redlock: &Redlock, name: String, tally: &SharedTally) -> Result<(), Error> {
-    let _guard = redlock.lock(&name).await?;
+async fn connect(nodes: &[EmbeddedNode], ttl: Duration) -> Redlock {
+    let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url));
+    let builder = builder.max_ttl(MAX_TTL).ttl(ttl);
+    let redlock = PipeNet::new(nodes.iter().cloned()).attach(builder).build().unwrap();
+    redlock.connect().await.unwrap();
+    redlock
+}
+
+async fn call(
+    redlock: &Redlock,
+    name: &str,
+    slots: usize,
+    tally: &SharedTally,
+) -> Result<(), Error> {
+    let guard = match slots {
+        1 => redlock.lock(name).await?,
+        _ => redlock.any_of((0..slots).map(|slot| format!("{name}:{slot}"))).await?,
+    };
+    let name = guard.resources().names().next().unwrap().to_owned();
     let is_alone = tally.lock().unwrap().held.insert(name.clone());
     sleep(HOLD).await;
     let mut tally = tally.lock().unwrap();
@@ -122,6 +134,7 @@ async fn the_queues_of_a_fleet_do_not_keep_a_small_server_saturated() {
         handles: 10,
         interval: 5 * MS,
         names: 100,
+        slots: 1,
         ttl: 10 * SECOND,
         per_command: Duration::from_micros(60),
         per_script: Duration::from_micros(1_000),
@@ -137,10 +150,72 @@ async fn the_probes_of_a_fleet_do_not_keep_small_servers_saturated() {
         handles: 16,
         interval: 12 * MS,
         names: usize::MAX,
+        slots: 1,
         ttl: 2 * SECOND,
         per_command: Duration::from_micros(100),
         per_script: Duration::from_micros(400),
         stall: 4 * SECOND,
     };
     fleet.assert_recovery(6 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_semaphores_of_a_fleet_do_not_keep_a_small_server_saturated() {
+    let fleet = Fleet {
+        nodes: 1,
+        handles: 10,
+        interval: 6 * MS,
+        names: 40,
+        slots: 2,
+        ttl: 10 * SECOND,
+        per_command: Duration::from_micros(60),
+        per_script: Duration::from_micros(1_000),
+        stall: 3 * SECOND,
+    };
+    fleet.assert_recovery(6 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_polls_of_fenced_locks_behind_long_holds_do_not_sustain_an_overload() {
+    let (nodes, ..) = pipes(1);
+    nodes[0].add_native_delete("delex");
+    nodes[0].limit_capacity(Duration::from_micros(250), Duration::from_micros(2_200));
+    let mut dice = Dice::new(1, "starts");
+    let mut handles = Vec::new();
+    for _ in 0..16 {
+        handles.push(connect(&nodes, 10 * SECOND).await);
+    }
+    for redlock in &handles {
+        for name in 0..9 {
+            let redlock = redlock.clone();
+            let start = dice.millis(0, 5_000);
+            tokio::spawn(async move {
+                sleep(start).await;
+                while let Ok(_guard) = redlock.lock(format!("name{name}")).fenced().await {
+                    sleep(1_200 * MS).await;
+                }
+            });
+        }
+    }
+    sleep(6 * SECOND).await;
+    nodes[0].pause();
+    // These calls let each handle measure the stall.
+    for (number, redlock) in handles.iter().enumerate() {
+        for name in 0..4 {
+            tokio::spawn(redlock.lock(format!("free{number}:{name}")).run(async {}));
+        }
+    }
+    sleep(300 * MS).await;
+    nodes[0].resume();
+
+    let polls = || handles.iter().map(overload_polls).sum::<u64>();
+    let resumed = Instant::now();
+    let mut earlier_polls = 0;
+    sleep(2 * SECOND).await;
+    assert!(polls() > 0, "the stall should start an overload");
+    while polls() > earlier_polls {
+        assert!(resumed.elapsed() < 20 * SECOND, "the handles are still polling");
+        earlier_polls = polls();
+        sleep(2 * SECOND).await;
+    }
 }

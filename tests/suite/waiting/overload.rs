@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, select_all};
 use quorlock::seam::overload_polls;
 use quorlock::{Error, Event, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
@@ -25,7 +25,7 @@ const USUAL: Duration = Duration::from_millis(2);
 const SLOWER: Duration = Duration::from_millis(32);
 const SLOW: Duration = Duration::from_millis(152);
 /// The longest pause of a polling call.
-const LONGEST_PAUSE: Duration = Duration::from_millis(225);
+const LONGEST_PAUSE: Duration = Duration::from_millis(975);
 
 /// A handle whose round trip the test controls.
 struct Rig {
@@ -78,6 +78,14 @@ impl Rig {
             node.run(&["SET", name, SOMEBODY, "PX", "3000000"]);
             node.run(&["SET", &format!("{name}{SECOND_NAME_SUFFIX}"), SOMEBODY, "PX", "3000000"]);
         }
+    }
+
+    /// Returns the names of a semaphore, all but one of which another client holds.
+    fn occupy_all_but(&self, free: usize, count: usize, prefix: &str) -> Vec<String> {
+        let names: Vec<_> = (0..count).map(|number| format!("{prefix}:{number:02}")).collect();
+        names.iter().for_each(|name| self.occupy(name));
+        self.free(&names[free]);
+        names
     }
 
     fn free(&self, name: &str) {
@@ -216,7 +224,7 @@ async fn g10_a_standby_returns_to_the_queue_after_30_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_kind_of_call_except_any_of_polls_and_gets_a_free_lock_after_one_pause() {
+async fn every_kind_of_call_polls_and_gets_a_free_lock_after_one_pause() {
     let kinds = [
         Kind::Exclusive,
         Kind::WaitFor(MINUTE),
@@ -235,8 +243,7 @@ async fn every_kind_of_call_except_any_of_polls_and_gets_a_free_lock_after_one_p
             let call = rig.wait_for_held_lock(kind, &name);
             sleep(3 * SECOND).await;
             assert!(!call.is_finished(), "{kind:?} on {size}");
-            let has_polled = overload_polls(&rig.redlock) > before;
-            assert_eq!(has_polled, !matches!(kind, Kind::AnyOf), "{kind:?} on {size}");
+            assert!(overload_polls(&rig.redlock) > before, "{kind:?} on {size}");
 
             let acquisitions = || rig.events.count(|it| matches!(it, Event::Acquired { .. }));
             let before = acquisitions();
@@ -247,6 +254,62 @@ async fn every_kind_of_call_except_any_of_polls_and_gets_a_free_lock_after_one_p
             call.await.unwrap().unwrap();
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_polling_any_of_call_gets_the_only_free_name_of_64_whatever_its_wait_timeout() {
+    for size in [1, 3] {
+        let rig = Rig::overloaded(size, SLOW).await;
+        let before = overload_polls(&rig.redlock);
+        for wait in [0, 200, 450, 1_000, 4_000] {
+            for free in [0, 31, 63] {
+                let names = rig.occupy_all_but(free, 64, &format!("{wait}:{free}"));
+                let result = rig.redlock.any_of(names.clone()).wait_for(wait * MS).await;
+                let guard = result.unwrap_or_else(|error| panic!("{size} {wait} {free}: {error}"));
+                assert_eq!(guard.resources().names().next(), Some(&*names[free]));
+            }
+        }
+        assert!(overload_polls(&rig.redlock) > before + 20, "{size}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_polling_any_of_call_tries_every_name_while_its_handle_uses_many_semaphores() {
+    let rig = Rig::overloaded(1, SLOWER).await;
+    let redlock = rig.redlock.clone();
+    // These calls make the handle forget which names it has tried.
+    tokio::spawn(async move {
+        for tenant in 0.. {
+            let call = redlock.any_of([format!("{tenant}:a"), format!("{tenant}:b")]);
+            tokio::spawn(call.run(async {}));
+            sleep(MS).await;
+        }
+    });
+    let call = async |free| {
+        let names = rig.occupy_all_but(free, 4, &format!("slots{free}"));
+        let result = timeout(SECOND, rig.redlock.any_of(names).into_future()).await;
+        assert!(matches!(result, Ok(Ok(_))), "{free}: {result:?}");
+    };
+    join_all((0..4).map(call)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_workers_that_lock_a_semaphore_again_do_not_starve_their_handles_polling_calls() {
+    let rig = Rig::overloaded(1, SLOWER).await;
+    let end = Instant::now() + 15 * SECOND;
+    let worker = async |_| {
+        let mut longest_wait = Duration::ZERO;
+        while Instant::now() < end {
+            let began = Instant::now();
+            let guard = rig.redlock.any_of(["a", "b"]).await.unwrap();
+            longest_wait = longest_wait.max(began.elapsed());
+            sleep(100 * MS).await;
+            drop(guard);
+        }
+        longest_wait
+    };
+    let waits = join_all((0..6).map(worker)).await;
+    assert!(waits.iter().all(|wait| *wait < 5 * SECOND), "{waits:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -293,7 +356,10 @@ async fn the_readers_of_an_overloaded_handle_get_the_lock_together() {
     let readers: Vec<_> = (0..20).map(|_| rig.wait_for_held_lock(Kind::Read, "r")).collect();
     sleep(SECOND).await;
     rig.free("r");
-    let all = timeout(LONGEST_PAUSE + 3 * SLOWER, join_all(readers)).await;
+    let first = timeout(LONGEST_PAUSE + 2 * SLOWER, select_all(readers)).await;
+    let (first, _, others) = first.unwrap();
+    first.unwrap().unwrap();
+    let all = timeout(2 * SLOWER, join_all(others)).await;
     assert!(all.unwrap().into_iter().all(|reader| reader.unwrap().is_ok()));
 }
 
@@ -320,7 +386,8 @@ async fn g4_a_denied_poll_is_rolled_back_on_the_nodes_that_granted_it() {
         rig.occupy("r");
         node.run(&["DEL", "r"]);
         let mut values = BTreeSet::new();
-        for _ in 0..100 {
+        let end = Instant::now() + 4 * LONGEST_PAUSE;
+        while Instant::now() < end {
             sleep(10 * MS).await;
             values.extend(node.run(&["GET", "r"]).text().map(str::to_owned));
         }

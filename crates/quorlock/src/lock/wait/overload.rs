@@ -27,6 +27,8 @@ const MEMORY: Duration = Duration::from_secs(30);
 pub(super) const MIN_CONTENDED_LOCKS: usize = 8;
 /// The longest round trip that pauses follow, so that a stall does not cause an equally long pause.
 const MAX_PAUSE_UNIT: Duration = Duration::from_millis(50);
+/// The mean pause of a long wait. Its polls then cost about as much as refreshing a queue entry.
+const LONG_PAUSE: Duration = Duration::from_millis(650);
 /// For how long into its turn a call may poll. A longer wait, such as a standby's, needs the queue's
 /// protection.
 const POLL_LIMIT: Duration = Duration::from_secs(30);
@@ -96,9 +98,22 @@ impl Overload {
 ///
 /// Even a first poll needs a pause, or a holder that locks again would always win. That pause is
 /// shorter, because it limits the throughput of a lock within one handle.
-pub(super) fn pause(round_trip: Duration, was_denied: bool, random: f64) -> Duration {
+///
+/// The pause grows with the time that the call has `waited` in its turn. Otherwise, the polls behind
+/// long holds would cost more than their queues, and could sustain the overload. An `any_of` call
+/// tries one of its `locks` with each poll, so it divides that longer pause between them.
+pub(super) fn pause(
+    round_trip: Duration,
+    was_denied: bool,
+    waited: Duration,
+    locks: usize,
+    random: f64,
+) -> Duration {
     let unit = backoff_unit(round_trip).min(MAX_PAUSE_UNIT);
-    let mean = if was_denied { unit * 3 } else { unit };
+    let initial = if was_denied { unit * 3 } else { unit };
+    let locks = u32::try_from(locks).unwrap_or(u32::MAX).max(1);
+    let grown = (waited / 4).min(LONG_PAUSE) / locks;
+    let mean = initial.max(grown);
     mean.mul_f64(0.5 + random)
 }
 

@@ -120,7 +120,7 @@ fn a_slow_first_attempt_does_not_become_the_usual_round_trip() {
 }
 
 #[test]
-fn a_pause_follows_the_round_trip_up_to_225_ms() {
+fn an_early_pause_follows_the_round_trip_up_to_225_ms() {
     for (round_trip, was_denied, random, expected) in [
         (20, false, 0.0, 10),
         (20, true, 0.0, 30),
@@ -129,7 +129,23 @@ fn a_pause_follows_the_round_trip_up_to_225_ms() {
         (400, true, 1.0, 225),
         (0, true, 0.5, 3),
     ] {
-        let pause = pause(round_trip * MS, was_denied, random);
+        let pause = pause(round_trip * MS, was_denied, Duration::ZERO, 1, random);
         assert_eq!(pause, expected * MS, "{round_trip} {was_denied} {random}");
+    }
+}
+
+#[test]
+fn a_pause_grows_with_the_wait_up_to_975_ms() {
+    for (waited, locks, random, expected) in [
+        (200, 1, 0.5, 60),
+        (1_000, 1, 0.5, 250),
+        (2_600, 1, 0.5, 650),
+        (29_000, 1, 0.0, 325),
+        (29_000, 1, 1.0, 975),
+        (29_000, 2, 0.5, 325),
+        (29_000, 64, 0.5, 60),
+    ] {
+        let pause = pause(20 * MS, true, waited * MS, locks, random);
+        assert_eq!(pause, expected * MS, "{waited} {locks} {random}");
     }
 }
