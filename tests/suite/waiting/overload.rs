@@ -313,6 +313,48 @@ async fn g10_workers_that_lock_a_semaphore_again_do_not_starve_their_handles_pol
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_denied_any_of_call_does_not_make_the_next_one_pause() {
+    let rig = Rig::overloaded(1, SLOWER).await;
+    let names = ["a", "b", "c"];
+    let first_choice = rig.redlock.any_of(names).await.unwrap().resources().clone();
+    rig.occupy(first_choice.names().next().unwrap());
+    let before = overload_polls(&rig.redlock);
+    let _after_a_denial = rig.redlock.any_of(names).await.unwrap();
+    let _next = rig.redlock.any_of(names).await.unwrap();
+    assert_eq!(overload_polls(&rig.redlock), before + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_polling_any_of_call_tries_all_names_quickly_and_then_slows_down() {
+    let rig = Rig::overloaded(1, SLOWER).await;
+    let names: Vec<_> = (0..32).map(|number| format!("slot{number}")).collect();
+    names.iter().for_each(|name| rig.occupy(name));
+    tokio::spawn(rig.redlock.any_of(names).into_future());
+    for expected in [32..40, 4..14] {
+        let before = overload_polls(&rig.redlock);
+        sleep(5 * SECOND).await;
+        let polls = overload_polls(&rig.redlock) - before;
+        assert!(expected.contains(&polls), "{polls} is not in {expected:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_long_waits_for_a_wide_semaphore_poll_at_most_twice_a_second_on_average() {
+    const CALLS: u64 = 32;
+    let rig = Rig::overloaded(1, SLOWER).await;
+    let names: Vec<_> = (0..CALLS).map(|number| format!("slot{number}")).collect();
+    for name in &names {
+        rig.occupy(name);
+        tokio::spawn(rig.redlock.any_of(names.clone()).into_future());
+    }
+    sleep(3 * SECOND).await;
+    let before = overload_polls(&rig.redlock);
+    sleep(2 * SECOND).await;
+    let per_second = (overload_polls(&rig.redlock) - before) / 2;
+    assert!((CALLS..=2 * CALLS).contains(&per_second), "{per_second}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn g2_fencing_tokens_increase_between_a_polling_and_a_queuing_handle() {
     let rig = Rig::overloaded(3, SLOWER).await;
     let (other, _) = client(&rig.nodes, SLOWER).await;

@@ -100,8 +100,8 @@ impl Overload {
 /// shorter, because it limits the throughput of a lock within one handle.
 ///
 /// The pause grows with the time that the call has `waited` in its turn. Otherwise, the polls behind
-/// long holds would cost more than their queues, and could sustain the overload. An `any_of` call
-/// tries one of its `locks` with each poll, so it divides that longer pause between them.
+/// long holds would cost more than their queues, and could sustain the overload. A call that searches
+/// several `locks` tries one with each poll, so it divides that longer pause between them.
 pub(super) fn pause(
     round_trip: Duration,
     was_denied: bool,
