@@ -4,11 +4,20 @@ use std::fmt::Display;
 use std::path::Path;
 
 /// Parts of a PEM file, a lease and a configuration, in lowercase and without whitespace or quotes.
-const SECRET_MARKERS: [&str; 4] = ["-----begin", ",token:", "password=", "password:"];
+const SECRET_MARKERS: [&str; 8] = [
+    "-----begin",
+    "{token:",
+    ",token:",
+    "{password:",
+    ",password:",
+    "password=",
+    "?pass=",
+    "&pass=",
+];
 /// The length of the longest file name on common file systems.
 const MAX_NAME_CHARS: usize = 255;
-/// How many consecutive characters must look like Base64. The shortest private key has 64.
-const BASE64_CHARS: usize = 60;
+/// How many consecutive characters must look like Base64. A short configuration has this many.
+const BASE64_CHARS: usize = 40;
 
 /// Returns `PATH: ERROR`, which follows a verb such as "cannot read". If `path` is plainly a file's
 /// contents, returns an explanation instead, because `error` may repeat the path.
@@ -47,12 +56,15 @@ fn has_login(value: &str) -> bool {
 }
 
 /// Returns whether `value` looks like Base64. A long path can consist of the same characters, but
-/// it has far fewer capital letters.
+/// it has far fewer capital letters, or has them only in words without lowercase ones.
 fn is_base64(value: &str) -> bool {
     let is_encoded = |part: &[u8]| {
         let has_alphabet = part.iter().all(|it| it.is_ascii_alphanumeric() || b"+/".contains(it));
         let capitals = part.iter().filter(|it| it.is_ascii_uppercase()).count();
-        has_alphabet && capitals >= BASE64_CHARS / 4
+        let pairs = part.iter().zip(part.iter().skip(1));
+        let inner_capitals =
+            pairs.filter(|(a, b)| a.is_ascii_lowercase() && b.is_ascii_uppercase());
+        has_alphabet && capitals > BASE64_CHARS / 4 && inner_capitals.count() >= 2
     };
     let has_extension = Path::new(value).extension().is_some();
     !has_extension && value.as_bytes().windows(BASE64_CHARS).any(is_encoded)
@@ -72,7 +84,10 @@ mod tests {
             "/missing/backup@daily.service/12:00",
             "C:/Users/backup@example/client.key",
             "/Missing/Library/ApplicationSupport/ExampleCompany/BillingService/Certificates/Key",
-            "/MISSING/PRODUCTION/APPLICATIONS/BILLING/CERTIFICATES/REDIS/CLIENT/KEY.PEM",
+            "/MISSING/PRODUCTION/applications/billing/certificates/redis/client/key",
+            "/missing/jobs/01ARZ3NDEKTSV4RRFFQ69G5FAV/workspace/secrets/redis/lease",
+            "/missing/jobs/aGVsbG8gd29ybGQgaGVsbG8gd29ybGQgaGVsbG8g/client.key",
+            "/missing/reset-password:42.lease",
             &format!("/missing/docker/volumes/{}/key", "0123456789abcdef".repeat(4)),
             &format!("/missing/{}", "a".repeat(MAX_NAME_CHARS)),
         ] {
@@ -90,7 +105,10 @@ mod tests {
             "{version:1,token:secret}",
             "Password = 'secret'",
             r#"{"password": "secret"}"#,
+            r#"{"token": "secret", "version": 1}"#,
             "redis://:secret@host",
+            "nodes = 'redis://host?pass=secret'",
+            "bm9kZXMgPSBbInJlZGlzOi8vOmh1bnRlcjJAcmVkaXM6NjM3OSJdCg==",
             // Every Ed25519 key starts like this, and the rest may have no capital letter.
             &format!("MC4CAQAwBQYDK2VwBCIEI//{}", "a".repeat(41)),
             &"a".repeat(MAX_NAME_CHARS + 1),
