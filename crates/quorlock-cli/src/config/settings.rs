@@ -271,12 +271,13 @@ pub(super) const QUARANTINE_IN_URL: &str =
     "this is not a setting but a URL parameter, as in `redis://HOST?quarantine=off`";
 
 /// The message for a name such as `max_hold`. Suggesting `max_ttl` could stop all locks for hours.
-pub(super) const JOB_LIMITS: &str =
-    "unknown setting; to limit a job, pass --max-hold or --wait to `quorlock run`";
+pub(super) const JOB_LIMITS: &str = "unknown setting; `quorlock run` has --max-hold to limit how long a job runs, \
+     and --wait to limit how long it waits";
 
 /// Returns whether an unknown setting probably limits a job, and is not a misspelling of `max_ttl`.
 pub(super) fn is_job_limit(name: &str) -> bool {
-    name.starts_with("max") && !name.contains("ttl")
+    let is_misspelling = name.contains("ttl") || strsim::osa_distance(name, "max_ttl") == 1;
+    name.starts_with("max") && !is_misspelling
 }
 
 /// Returns the message for an unknown setting, with a suggestion if a known one is similar.

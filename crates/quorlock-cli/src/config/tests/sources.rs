@@ -168,6 +168,7 @@ fn misspelled_and_quoted_variables_are_rejected() {
     };
     for (name, right) in [
         ("QUORLOCK_MAXTTL", "QUORLOCK_MAX_TTL"),
+        ("QUORLOCK_MAX_TLL", "QUORLOCK_MAX_TTL"),
         ("QUORLOCK_PREFX", "QUORLOCK_PREFIX"),
         ("QUORLOCK_KEY_PREFIX", "QUORLOCK_PREFIX"),
         ("QUORLOCK_prefix", "QUORLOCK_PREFIX"),
