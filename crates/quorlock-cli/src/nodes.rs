@@ -130,9 +130,13 @@ pub(crate) async fn with_progress<T>(
     }
 }
 
-/// Describes why the lock is unavailable. Returns `None` if it is free or its holders are unknown.
+/// Describes why the lock is unavailable. Returns `None` if it is free, or the reason is not known yet.
 async fn wait_reason(config: &Config, redlock: &Redlock, names: &[String]) -> Option<String> {
     if !redlock.has_quorum() {
+        // Only one reason is printed, so a slow start must not hide a quarantine or a holder.
+        if redlock.nodes().iter().any(|(_, status)| matches!(status, NodeStatus::Connecting)) {
+            return None;
+        }
         return Some(no_quorum_reason(config, redlock).await);
     }
     let holders = redlock.holders(names).await.ok()?.by_quorum;

@@ -99,14 +99,21 @@ fn verbose_explains_a_wait_without_a_terminal() {
             let script = format!("exec quorlock run --verbose {options} a -- true 2>&1");
             let line = Started::new(&mut nodes.shell(&script)).line();
             assert!(line.starts_with("quorlock: waiting: "), "{options}: {line}");
-            // A busy host may still be connecting.
-            assert!(line.contains(reason) || line.contains("too few nodes"), "{options}: {line}");
+            assert!(line.contains(reason), "{options}: {line}");
         }
     };
     nodes.query(&["SET", "a", "other", "EX", "3600"]);
     assert_explains("`a` is held by");
     nodes.flush();
     assert_explains("a quarantine is normal");
+}
+
+#[test]
+fn the_reason_for_waiting_is_printed_only_once_the_connection_has_an_outcome() {
+    let nodes = Nodes::with(1, "");
+    nodes.freeze_only(&[0]);
+    let line = Started::new(&mut nodes.shell("exec quorlock run -v a -- true 2>&1")).line();
+    assert!(line.starts_with("quorlock: waiting: ") && line.contains("no reply"), "{line}");
 }
 
 #[test]
