@@ -10,7 +10,7 @@ use quorlock::{Holders, Redlock};
 use crate::failure::{Failure, describe_input, node_failure};
 use crate::job::timeline::{Evidence, Timeline};
 use crate::nodes::slot_name;
-use crate::output::print::shell_word;
+use crate::output::print::{say, shell_word};
 
 /// A job's timeline, and the reason if it may be incomplete.
 pub(crate) struct Job<'a> {
@@ -126,6 +126,16 @@ pub(crate) fn limit_notice_for(count: usize) -> Option<String> {
     Some(format!(
         "the history has reached its limit of {limit} jobs, so {which} are not recorded; remove some with `quorlock history --forget NAME`"
     ))
+}
+
+/// Returns the names of all jobs, to explain why one has no history. Warns if some may be missing,
+/// because the explanation is then incomplete.
+pub(crate) async fn job_names(redlock: &Redlock) -> BTreeSet<String> {
+    let names = redlock.history().names().await;
+    if let Some(failure) = incomplete("the list of jobs", &names) {
+        say(failure);
+    }
+    names.value
 }
 
 /// Returns an error unless a quorum of nodes has replied to the request for `what`.

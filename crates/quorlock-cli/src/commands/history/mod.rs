@@ -16,7 +16,7 @@ use wildmatch::WildMatch;
 
 use crate::config::{ConfigArgs, duration};
 use crate::failure::{Code, Failure, describe_input, node_failure};
-use crate::job::read::{Job, JobReader, incomplete, limit_notice_for};
+use crate::job::read::{Job, JobReader, incomplete, job_names, limit_notice_for};
 use crate::job::show;
 use crate::job::timeline::{MAX_MISSED, Summary};
 use crate::nodes::with_handle;
@@ -231,7 +231,7 @@ async fn forget(redlock: &Redlock, name: &str) -> Result<(), Failure> {
 }
 
 async fn no_history(redlock: &Redlock, name: &str) -> Failure {
-    no_history_among(&redlock.history().names().await.value, name)
+    no_history_among(&job_names(redlock).await, name)
 }
 
 /// Reports that there is no such job among `names`, and suggests a reason or a similar name.

@@ -12,7 +12,7 @@ use quorlock::{Error, Holder, Holders, Redlock, Success};
 use serde_json::{Value, json};
 
 use crate::job::once::{last_dates, time_of, when_and_where};
-use crate::job::read::{Job, JobReader, limit_notice_for};
+use crate::job::read::{Job, JobReader, job_names, limit_notice_for};
 use crate::job::show::{ago, local_time, local_zone, row_json, time_and_host};
 use crate::job::timeline::{Row, State, Timeline};
 use crate::nodes::slot_name;
@@ -108,7 +108,7 @@ impl Report {
         let verdict = oldest_run.map(|run| (run, !successes.is_empty()));
         let mut limit_notice = None;
         if verdict.is_some() && history.as_ref().is_some_and(|it| it.rows.is_empty()) {
-            limit_notice = limit_notice_for(redlock.history().names().await.value.len());
+            limit_notice = limit_notice_for(job_names(redlock).await.len());
         }
         let name = name.to_owned();
         Ok(Self { name, holders, successes, history, verdict, other_time, limit_notice })

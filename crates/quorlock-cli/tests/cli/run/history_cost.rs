@@ -72,3 +72,20 @@ fn no_metrics_are_printed_if_the_quorum_is_lost_after_the_jobs_are_listed() {
     let output = proxied(&nodes, &proxy, "jobs --prometheus").output().unwrap();
     assert!(output.status.code() == Some(69) && output.stdout.is_empty(), "{}", text(&output));
 }
+
+#[test]
+fn a_missing_job_is_explained_with_a_warning_if_the_list_of_jobs_cannot_be_read() {
+    let nodes = Nodes::with(1, "");
+    if nodes.urls().starts_with("rediss") {
+        skip("the proxy cannot read encrypted requests");
+        return;
+    }
+    let rule = Action::reject("LOADING the dataset").on("quorlock:jobs:");
+    let proxy = CommandProxy::start(nodes.first_address(), rule);
+    for line in ["history new", "status --once 1 new"] {
+        let output = proxied(&nodes, &proxy, line).output().unwrap();
+        let printed = text(&output);
+        assert_eq!(output.status.code(), Some(1), "{printed}");
+        assert!(printed.contains("cannot read the list of jobs"), "{printed}");
+    }
+}
