@@ -30,12 +30,14 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 const WAITS: &str = "waits";
 const DONE: &str = "done";
 
-/// Measures the cost per handover with 5, 50 and 500 processes, up to the `--processes` limit.
+/// Measures the cost per handover with 5, 50 and 500 processes, up to the `--processes` limit, and
+/// at that limit.
 pub(crate) async fn run(plan: &Plan, cluster: &Cluster) -> Outcome {
     if cluster.backend() == Backend::Embedded {
         return Ok(());
     }
-    for count in [5, 50, 500].into_iter().filter(|count| *count <= plan.processes) {
+    let smaller_counts = [5, 50, 500].into_iter().filter(|count| *count < plan.processes);
+    for count in smaller_counts.chain([plan.processes]) {
         let redlock = shared_builder(cluster.urls()).build()?;
         let held = redlock.lock("one").await?;
         let mut crowd = Vec::new();

@@ -12,7 +12,7 @@ use quorlock_testkit::simulation::Dice;
 use tokio::time::{Instant, sleep};
 
 use crate::support::embedded::{commands, handle, handle_with_retry};
-use crate::support::{MS, assert_no_residue, cluster, pipes, redlock};
+use crate::support::{MS, assert_no_residue, cluster, patient, pipes};
 
 fn slots(count: usize) -> impl Iterator<Item = String> {
     (0..count).map(|number| format!("import#{number}"))
@@ -54,7 +54,7 @@ async fn concurrency_reaches_but_never_exceeds_the_number_of_locks() {
 #[tokio::test]
 async fn any_of_hands_out_each_lock_once_on_a_cluster() {
     let cluster = cluster(3).await;
-    let redlock = redlock(&cluster);
+    let redlock = patient(&cluster).build().unwrap();
     let (one, two) = (redlock.any_of(slots(2)).await.unwrap(), redlock.any_of(slots(2)).await);
     let two = two.unwrap();
     let names = [&one, &two].map(|guard| guard.resources().to_string());

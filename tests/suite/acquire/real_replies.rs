@@ -14,6 +14,7 @@ use redis::aio::MultiplexedConnection;
 
 use crate::support::{
     BOUND, MINUTE, TTL, all_vote, connected, eventually, holders, node_name, patient,
+    plain_connection,
 };
 
 /// Returns `cluster` if it consists of real servers. Otherwise, prints why the test is skipped.
@@ -34,8 +35,7 @@ async fn run_commands(node: &Node, commands: &[&[&str]]) {
 /// Opens a separate connection, which the test can keep using when the node stops accepting new
 /// clients.
 async fn connect(node: &Node) -> MultiplexedConnection {
-    let client = redis::Client::open(node.url()).expect("the URL is valid");
-    client.get_multiplexed_async_connection().await.expect("the node replies")
+    plain_connection(&node.url()).await
 }
 
 async fn send(connection: &mut MultiplexedConnection, words: &[&str]) -> redis::RedisResult<()> {

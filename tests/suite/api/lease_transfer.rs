@@ -16,13 +16,14 @@ use tokio::time::{Instant, advance, sleep, timeout};
 use crate::support::embedded::PausedClock;
 use crate::support::{
     Events, MAX_TTL, MS, TTL, cluster, connected, delete, eventually, holders, owners, patient,
-    pipes, redlock,
+    pipes,
 };
 
 #[tokio::test]
 async fn another_handle_resumes_a_lease_and_the_lock_is_never_free_in_between() {
     let cluster = cluster(5).await;
-    let (here, there) = (redlock(&cluster), redlock(&cluster));
+    let (here, _) = connected(patient(&cluster), 5).await;
+    let there = patient(&cluster).build().unwrap();
     let guard = here.lock(["a", "b"]).await.unwrap();
     eventually("every node holds the lock", async || holders(&cluster, "a").await == "11111").await;
     let owner = owners(&cluster, "a", 0).await;

@@ -3,7 +3,7 @@
 
 use crate::support::{
     BOUND, Events, MAX_TTL, TTL, builder_for, connected, eventually, lists_failure, node_name,
-    open_cluster, pipes,
+    open_cluster, pipes, plain_connection,
 };
 use quorlock::{Error, NodeErrorKind, Redlock};
 use quorlock_testkit::Cluster;
@@ -188,10 +188,9 @@ fn urls(cluster: &Cluster, password: &str) -> Vec<String> {
 async fn lock_secrets(cluster: &Cluster, key: &str) -> Vec<String> {
     let mut secrets = Vec::new();
     for url in urls(cluster, PASSWORD_IN_URL) {
-        let client = redis::Client::open(url).expect("the URL is valid");
-        let node = client.get_multiplexed_async_connection().await;
+        let mut node = plain_connection(&url).await;
         let mut get = redis::cmd("GET");
-        let value = get.arg(key).query_async(&mut node.expect("the password is correct")).await;
+        let value = get.arg(key).query_async(&mut node).await;
         let value: Option<String> = value.expect("the node replies");
         let secret =
             value.and_then(|value| value.split_once(':').map(|(_, secret)| secret.to_owned()));

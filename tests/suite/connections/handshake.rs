@@ -7,9 +7,9 @@ use crate::support::{
     node_names, patient, pipes, plaintext_cluster, proxied, redlock,
 };
 use quorlock::{Error, Event, LostReason, NodeErrorKind, NodeStatus, Redlock};
-use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::EmbeddedNode;
 use quorlock_testkit::proxy::Relay;
+use quorlock_testkit::{Cluster, scaled};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -337,13 +337,15 @@ fn a_lock_survives_reconnects_while_dns_lookups_are_blocked() {
     runtime.block_on(async {
         let cluster = proxied(5).await;
         let urls = cluster.urls().into_iter().map(|url| url.replace("127.0.0.1", "localhost"));
-        let (redlock, _) = connected(builder_via(&cluster, urls).ttl(TTL), 5).await;
+        let ttl = scaled(3 * TTL, TTL);
+        let builder = builder_via(&cluster, urls).ttl(ttl);
+        let (redlock, _) = connected(builder, 5).await;
         let guard = redlock.lock("a").await.unwrap();
         let (unblock, unblocked) = std::sync::mpsc::channel::<()>();
         let busy = spawn_blocking(move || unblocked.recv().is_err());
         sleep(Duration::from_millis(100)).await;
         (0..5).for_each(|index| cluster.proxy(index).reset());
-        sleep(TTL + TTL / 2).await;
+        sleep(ttl + TTL / 2).await;
         let is_valid = guard.is_valid();
         drop(unblock);
         assert!(busy.await.unwrap() && is_valid, "the lock should survive the reconnects");

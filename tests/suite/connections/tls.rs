@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quorlock::{Error, Redlock};
+use quorlock::{Builder, Error, Redlock};
 use quorlock_testkit::{Cluster, Node, Tls, USER, skip};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tempfile::NamedTempFile;
@@ -10,8 +10,8 @@ use tempfile::NamedTempFile;
 use crate::support::other_process::OtherProcess;
 use crate::support::tls_proxy::TlsProxy;
 use crate::support::{
-    Events, MAX_TTL, all_vote, builder_via, cluster, eventually, holders, node_names,
-    plaintext_cluster,
+    BOUND, Events, MAX_TTL, MINUTE, all_vote, builder_via, cluster, eventually, holders,
+    node_names, plaintext_cluster,
 };
 
 /// A certificate authority (CA) for one test, with a server certificate for `localhost` and a
@@ -74,6 +74,11 @@ fn temp_file(text: &str) -> NamedTempFile {
     file
 }
 
+/// Returns a builder with generous timeouts, which reaches the nodes through `urls`.
+fn patient_via(cluster: &Cluster, urls: impl IntoIterator<Item = String>) -> Builder {
+    builder_via(cluster, urls).ttl(MINUTE).time_limit(BOUND)
+}
+
 fn client(cluster: &Cluster, urls: &[String], trusted: &Path) -> OtherProcess {
     let names = node_names(cluster).join(",");
     let options = [("--resource", "secret"), ("--ttl", "2000"), ("--names", &*names)];
@@ -113,7 +118,7 @@ async fn mutual_tls_works_only_with_a_client_certificate() {
     let (cluster, ca) =
         (plaintext_cluster(3).await, TestCa::with_client_auth(ClientAuth::Required));
     let urls = ca.in_front_of(&cluster).await;
-    let authenticated = builder_via(&cluster, urls.clone())
+    let authenticated = patient_via(&cluster, urls.clone())
         .tls_roots(ca.root.path())
         .tls_identity(ca.client.path(), ca.client_key.path());
     let guard =
@@ -122,7 +127,7 @@ async fn mutual_tls_works_only_with_a_client_certificate() {
 
     // Avoid the shared builder, which presents a client certificate if `QUORLOCK_TLS` is set.
     let anonymous = Redlock::builder(urls).node_names(node_names(&cluster)).max_ttl(MAX_TTL);
-    let anonymous = anonymous.tls_roots(ca.root.path()).build().unwrap();
+    let anonymous = anonymous.time_limit(BOUND).tls_roots(ca.root.path()).build().unwrap();
     let refused = anonymous.try_lock("secret").await.unwrap_err();
     assert!(matches!(refused, Error::NoQuorum { .. }), "{refused}");
     assert!(refused.to_string().to_lowercase().contains("certificate"), "{refused}");
@@ -136,7 +141,7 @@ async fn pem_files_may_start_with_a_byte_order_mark() {
         let text = std::fs::read_to_string(file).unwrap();
         std::fs::write(file, format!("\u{feff}{text}")).unwrap();
     }
-    let builder = builder_via(&cluster, ca.in_front_of(&cluster).await)
+    let builder = patient_via(&cluster, ca.in_front_of(&cluster).await)
         .tls_roots(ca.root.path())
         .tls_identity(ca.client.path(), ca.client_key.path());
     assert!(builder.build().unwrap().try_lock("secret").await.unwrap().is_some());
@@ -152,7 +157,7 @@ async fn a_url_turns_off_verification_only_for_its_own_node() {
     let other_ca = TestCa::new();
     let with_options = |options: [&str; 3]| {
         let urls = urls.iter().zip(options);
-        builder_via(
+        patient_via(
             &cluster,
             urls.map(|(url, option)| url.replace("localhost", "127.0.0.1") + option),
         )
@@ -181,7 +186,7 @@ async fn tls_server_name_sets_the_name_expected_in_the_certificate() {
     let urls = ca.in_front_of(&cluster).await;
     let by_address = |query: &str| {
         let urls = urls.iter().map(|url| url.replace("localhost", "127.0.0.1") + query);
-        builder_via(&cluster, urls).tls_roots(ca.root.path()).build().unwrap()
+        patient_via(&cluster, urls).tls_roots(ca.root.path()).build().unwrap()
     };
     let refused = by_address("").try_lock("secret").await.unwrap_err().to_string();
     assert!(refused.contains("`tls_server_name`"), "{refused}");
@@ -199,7 +204,7 @@ async fn an_invalid_certificate_file_is_named_in_the_error() {
         ["", "no certificate", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----"]
     {
         let file = temp_file(text);
-        let redlock = builder_via(&cluster, urls.clone()).tls_roots(file.path()).build().unwrap();
+        let redlock = patient_via(&cluster, urls.clone()).tls_roots(file.path()).build().unwrap();
         let refused = redlock.try_lock("secret").await.unwrap_err().to_string();
         let name = file.path().to_str().expect("the path should be UTF-8");
         assert!(refused.contains(name), "{text:?}: {refused}");
@@ -220,7 +225,7 @@ async fn g8_no_error_or_event_reveals_a_private_key() {
             let mut files = [ca.root.path(), ca.client.path(), ca.client_key.path()];
             files[index] = mistake;
             let events = Events::default();
-            let builder = builder_via(&cluster, urls.clone()).observer(events.clone());
+            let builder = patient_via(&cluster, urls.clone()).observer(events.clone());
             let builder = builder.tls_roots(files[0]).tls_identity(files[1], files[2]);
             let mut shown = format!("{builder:?}");
             let redlock = builder.build().unwrap();
@@ -238,7 +243,7 @@ async fn a_corrected_certificate_file_is_used_without_a_new_handle() {
     let (cluster, ca) = (plaintext_cluster(3).await, TestCa::new());
     let urls = ca.in_front_of(&cluster).await;
     let file = temp_file("not yet");
-    let redlock = builder_via(&cluster, urls).tls_roots(file.path()).build().unwrap();
+    let redlock = patient_via(&cluster, urls).tls_roots(file.path()).build().unwrap();
     redlock.try_lock("secret").await.unwrap_err();
     std::fs::copy(ca.root.path(), file.path()).unwrap();
     eventually("the nodes are connected", async || redlock.try_lock("secret").await.is_ok()).await;

@@ -10,6 +10,7 @@ use quorlock_testkit::{Backend, Cluster, Node, skip};
 
 use crate::support::{
     BOUND, SOMEBODY, builder_for, cluster, connected, eventually, open_cluster, patient,
+    plain_connection,
 };
 
 const ROUNDS: u64 = 12;
@@ -129,8 +130,7 @@ async fn a_key_that_disappears_just_before_it_is_tracked_leaves_no_entry() {
     let node = cluster.node(0);
     let before = entries(node).await;
     command(node, &["SET", "empty", "", "PX", "60000"]).await;
-    let client = redis::Client::open(node.url()).unwrap();
-    let mut connection = client.get_multiplexed_async_connection().await.unwrap();
+    let mut connection = plain_connection(&node.url()).await;
     let mut watch = redis::pipe();
     watch.cmd("CLIENT").arg(&["TRACKING", "ON", "OPTIN"]).cmd("CLIENT").arg(&["CACHING", "YES"]);
     watch.cmd("EVAL").arg(&[WATCH, "2", "gone", "empty", "35"]);

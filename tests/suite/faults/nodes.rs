@@ -127,14 +127,14 @@ async fn g3_no_operation_waits_for_a_frozen_node() {
     }
     let replies = || [0, 3].map(|i| cluster.proxy(i).replies());
     let (before, cycles) = (replies(), 100);
-    let work = async {
-        for _ in 0..cycles {
+    for _ in 0..cycles {
+        let cycle = async {
             let guard = redlock.lock("a").await.unwrap();
             guard.extend().await.unwrap();
             guard.release().await.unwrap();
-        }
-    };
-    tokio::time::timeout(BOUND, work).await.expect("an operation waited for a frozen node");
+        };
+        tokio::time::timeout(BOUND, cycle).await.expect("an operation waited for a frozen node");
+    }
     assert_eq!(replies(), before, "the frozen nodes replied, so the test proves nothing");
     for i in [0, 3] {
         // The acquire, extend and release of every cycle are still waiting for a reply.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::support::{BOUND, MAX_TTL, MINUTE, TTL, builder_for, cluster, node_names};
+use crate::support::{BOUND, MAX_TTL, MINUTE, cluster, connected, node_names, patient};
 
 /// Returns the value of a field in the output of `INFO`.
 fn info_field<'a>(info: &'a str, name: &str) -> &'a str {
@@ -19,7 +19,7 @@ async fn stored_data_has_the_released_formats() {
     let cluster = cluster(3).await;
     // Each prefix has its own membership record, so it must be bootstrapped separately.
     cluster.bootstrap("app/", MAX_TTL).await.unwrap();
-    let redlock = builder_for(cluster.urls()).ttl(TTL).prefix("app/").build().unwrap();
+    let (redlock, _) = connected(patient(&cluster).prefix("app/"), 3).await;
     let guard = redlock.lock("a").fenced().await.unwrap();
     let counter = guard.fencing_token().get().to_string();
     let node = cluster.node(0);

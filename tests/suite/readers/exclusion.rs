@@ -14,7 +14,7 @@ use quorlock_testkit::simulation::Dice;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::embedded::{handle, handle_with_retry};
-use crate::support::{MS, TTL, assert_no_residue, builder, cluster, pipes, redlock};
+use crate::support::{BOUND, MS, TTL, assert_no_residue, cluster, patient, pipes};
 
 /// The amount that a writer adds to the shared counter. It exceeds any possible number of readers.
 const WRITING: isize = 1_000;
@@ -22,7 +22,8 @@ const WRITING: isize = 1_000;
 #[tokio::test]
 async fn readers_share_a_lock_and_readers_and_writers_exclude_each_other() {
     let cluster = cluster(3).await;
-    let (redlock, other) = (redlock(&cluster), redlock(&cluster));
+    let redlock = patient(&cluster).build().unwrap();
+    let other = patient(&cluster).build().unwrap();
     let (one, two) = (redlock.read("r").await.unwrap(), other.read("r").await.unwrap());
     let three = other.try_read("r").await.unwrap().expect("a client may read twice");
     assert!(other.try_lock("r").await.unwrap().is_none());
@@ -35,7 +36,7 @@ async fn readers_share_a_lock_and_readers_and_writers_exclude_each_other() {
         "the third reader still holds the lock"
     );
     drop(three);
-    let writing = redlock.lock("r").wait_for(TTL).await.unwrap();
+    let writing = redlock.lock("r").wait_for(BOUND).await.unwrap();
     assert!(other.try_read("r").await.unwrap().is_none());
     let denied = other.read("r").wait_for(20 * MS).await.unwrap_err();
     assert!(matches!(denied, Error::Held { .. }), "{denied}");
@@ -269,7 +270,7 @@ async fn a_read_lock_is_repaired_and_reports_its_loss() {
 #[tokio::test]
 async fn holders_identifies_readers() {
     let cluster = cluster(3).await;
-    let [one, two] = ["one", "two"].map(|label| builder(&cluster).label(label).build().unwrap());
+    let [one, two] = ["one", "two"].map(|label| patient(&cluster).label(label).build().unwrap());
     let _reading = (one.read("r").await.unwrap(), one.read("r").await, two.read("r").await);
     let holders = two.holders("r").await.unwrap();
     let labels = holders.by_quorum.iter().map(|holder| (holder.label.as_deref(), holder.is_reader));

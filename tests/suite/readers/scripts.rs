@@ -11,7 +11,7 @@ use quorlock_testkit::simulation::Dice;
 use quorlock_testkit::{Backend, Cluster, Node, scaled, skip};
 use redis::aio::MultiplexedConnection;
 
-use crate::support::{BOUND, open_cluster};
+use crate::support::{open_cluster, plain_connection};
 
 const TTL_MS: u64 = 10_000;
 const LONGEST_LABEL: usize = 64;
@@ -258,16 +258,8 @@ impl Lock {
     }
 }
 
-async fn connect(url: &str) -> MultiplexedConnection {
-    let config = redis::AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(BOUND))
-        .set_response_timeout(Some(BOUND));
-    let client = redis::Client::open(url).expect("the URL is valid");
-    client.get_multiplexed_async_connection_with_config(&config).await.expect("the node is up")
-}
-
 async fn compare_with_a_map(node: &Node) {
-    let mut server = connect(&node.url()).await;
+    let mut server = plain_connection(&node.url()).await;
     let current = Scripts::load(&server, Version::Current, "").await;
     let sizes = [1, 2, 3, 8, 9, 10, 16, 24, 24, 40, scaled(48, 200)];
     let cases = sizes.into_iter().flat_map(|it| [(it, Values::Random), (it, Values::Colliding)]);
@@ -338,13 +330,13 @@ async fn g1_a_user_who_may_not_use_the_sorted_set_shares_a_lock_with_one_who_may
     if cluster.backend() == Backend::Embedded {
         return skip("embedded nodes have no ACL users");
     }
-    let (node, server) = (cluster.node(0), connect(&cluster.node(0).url()).await);
+    let (node, server) = (cluster.node(0), plain_connection(&cluster.node(0).url()).await);
     let current = Scripts::load(&server, Version::Current, "").await;
     for rules in ["~* +@all -@sortedset", "~r ~bar +@all"] {
         let user = ["ACL", "SETUSER", "restricted", "reset", "on", ">secret"];
         let user: Vec<_> = user.into_iter().chain(rules.split(' ')).collect();
         node.command(&user).await.unwrap();
-        let mut restricted = connect(&node.url()).await;
+        let mut restricted = plain_connection(&node.url()).await;
         redis::cmd("AUTH")
             .arg("restricted")
             .arg("secret")
@@ -395,6 +387,6 @@ async fn costs(server: &MultiplexedConnection, extra: u64) -> Vec<u64> {
 #[tokio::test]
 async fn the_commands_and_bytes_of_a_request_do_not_grow_with_the_number_of_readers() {
     let cluster = open_cluster(1).await;
-    let server = connect(&cluster.node(0).url()).await;
-    assert_eq!(costs(&server, 10_000).await, costs(&server, 50).await);
+    let server = plain_connection(&cluster.node(0).url()).await;
+    assert_eq!(costs(&server, scaled(1_000, 10_000)).await, costs(&server, 50).await);
 }

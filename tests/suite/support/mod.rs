@@ -19,6 +19,8 @@ use std::time::Duration;
 use quorlock::{Builder, Event, NodeStatus, Observer, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::{Backend, Cluster, ClusterBuilder, Tls, poll};
+use redis::AsyncConnectionConfig;
+use redis::aio::MultiplexedConnection;
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 /// The `max_ttl` of the test handles. It is long because some tests need keys that do not expire
@@ -235,6 +237,15 @@ pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 /// busy machine, and locks neither expire nor are renewed during the test.
 pub(crate) fn patient(cluster: &Cluster) -> Builder {
     builder(cluster).ttl(MINUTE).time_limit(BOUND)
+}
+
+/// Connects to a node without quorlock. A busy machine can miss the default timeouts of redis-rs.
+pub(crate) async fn plain_connection(url: &str) -> MultiplexedConnection {
+    let client = redis::Client::open(url).expect("the URL is valid");
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(BOUND))
+        .set_response_timeout(Some(BOUND));
+    client.get_multiplexed_async_connection_with_config(&config).await.expect("the node replies")
 }
 
 /// The value that tests store in a key to simulate another client's lock.

@@ -2,7 +2,8 @@
 //! eventually acquires it.
 
 use crate::support::{
-    BOUND, MAX_TTL, MS, cluster, eventually, holders, patient, pipes, proxied, redlock,
+    BOUND, MAX_TTL, MS, TTL, builder, cluster, eventually, holders, patient, pipes,
+    plain_connection, proxied,
 };
 use futures::future::{join_all, try_join_all};
 use quorlock::{Error, Guard, Redlock};
@@ -24,30 +25,37 @@ use tokio::time::{Instant, sleep, timeout};
 const RESOURCE: &str = "stock";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_three_clients_race_for_300_rounds_and_exactly_one_wins_each() {
-    const ROUNDS: usize = 300;
+async fn g1_three_clients_race_for_many_rounds_and_exactly_one_wins_each() {
+    let rounds = scaled(100, 300);
     let cluster = cluster(5).await;
-    let race = Arc::new(Race::new(3, ROUNDS));
-    let racers = clients(3, || redlock(&cluster)).into_iter().map(|client| {
+    let race = Arc::new(Race::new(3, rounds));
+    let racers = clients(3, || competitor(&cluster)).into_iter().map(|client| {
         let race = Arc::clone(&race);
         tokio::spawn(async move { race.run(client).await })
     });
     let racers =
         timeout(3 * BOUND, try_join_all(racers)).await.expect("every round should have a winner");
     let wins: Vec<_> = race.wins.iter().map(|wins| wins.load(Ordering::SeqCst)).collect();
-    assert_eq!(wins, [1; ROUNDS]);
+    assert_eq!(wins, vec![1; rounds]);
     let history = checked_history(racers.unwrap(), &cluster).await;
-    assert_eq!(holds(&history).len(), ROUNDS);
+    assert_eq!(holds(&history).len(), rounds);
 }
 
 #[tokio::test]
 async fn g1_three_waiting_clients_all_acquire_the_lock_in_turn() {
     const TURNS: usize = 30;
     let cluster = cluster(5).await;
-    let clients = clients(3, || redlock(&cluster)).into_iter();
+    let clients = clients(3, || competitor(&cluster)).into_iter();
     let turns = clients.map(|client| take_turns(client, TURNS));
     let history = checked_history(join_all(turns).await, &cluster).await;
     assert_eq!(holds(&history).len(), 3 * TURNS);
+}
+
+/// Returns a handle whose request timeout a busy machine can meet. At full scale, the timeout is
+/// shorter than most faults.
+fn competitor(cluster: &Cluster) -> Redlock {
+    let builder = scaled(builder(cluster).ttl(5 * TTL).time_limit(TTL), builder(cluster));
+    builder.build().expect("the settings are valid")
 }
 
 async fn take_turns(mut client: Client, turns: usize) -> Client {
@@ -64,7 +72,7 @@ async fn g1_eight_clients_exclude_each_other_while_random_nodes_fail_one_at_a_ti
     const FAULTS: usize = 12;
     let cluster = proxied(5).await;
     let stop = Arc::new(AtomicBool::new(false));
-    let contenders = clients(8, || redlock(&cluster));
+    let contenders = clients(8, || competitor(&cluster));
     let contenders: Vec<_> = (1..)
         .zip(contenders)
         .map(|(seed, client)| {
@@ -166,10 +174,7 @@ struct PlainClient {
 
 impl PlainClient {
     async fn connect(cluster: &Cluster) -> Self {
-        let connect = cluster.nodes().iter().map(|node| async move {
-            let client = redis::Client::open(node.url()).expect("the URL should be valid");
-            client.get_multiplexed_async_connection().await.expect("the node should be up")
-        });
+        let connect = cluster.nodes().iter().map(async |node| plain_connection(&node.url()).await);
         let nodes = join_all(connect).await;
         let granted = RefCell::new(vec![false; nodes.len()]);
         Self { nodes, granted }

@@ -14,8 +14,8 @@ use crate::tls_proxy::TlsProxy;
 /// Defines `q`, which runs `quorlock` with a timeout, and `serve FILE`, which writes FILE to the
 /// named pipe `fifo` exactly once.
 const PRELUDE: &str = r#"
-    q() { timeout -k 1 20 "$QUORLOCK" "$@"; }
-    serve() { timeout 20 sh -c 'cat "$0" >fifo' "$1" >/dev/null 2>&1 & }
+    q() { timeout -k 1 60 "$QUORLOCK" "$@"; }
+    serve() { timeout 60 sh -c 'cat "$0" >fifo' "$1" >/dev/null 2>&1 & }
     rm -f fifo; mkfifo fifo
 "#;
 
@@ -112,13 +112,14 @@ async fn a_configuration_file_is_read_once_and_may_use_relative_paths() {
 async fn tls_files_are_read_once_for_all_connections_and_processes() {
     let mut host = Host::new().await;
     host.require_tls().await;
-    // The bundle is larger than a socket's buffer.
+    // Comments make the bundle larger than a socket's buffer, and are cheaper to parse than
+    // certificates.
     let script = format!(
         "cat cert.pem key.pem >both.pem; serve both.pem
-         for i in $(seq 1000); do echo \"$cert\"; done |
+         printf '#%0999d\\n' $(seq 500) | cat - cert.pem |
          QUORLOCK_TLS_ROOTS=/dev/stdin QUORLOCK_TLS_CERTIFICATE=fifo QUORLOCK_TLS_KEY=fifo {NESTED}"
     );
-    host.assert_prints(&format!("cert=$(cat cert.pem); {script}"), "ran\n");
+    host.assert_prints(&script, "ran\n");
     let script = "QUORLOCK_TLS_ROOTS=<(cat cert.pem) QUORLOCK_TLS_CERTIFICATE=cert.pem \
         QUORLOCK_TLS_KEY=<(cat key.pem) q status | grep -c ': voting'";
     host.assert_prints(script, "3\n");
@@ -158,7 +159,7 @@ async fn a_tls_failure_is_reported_first() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_can_be_passed_through_pipes() {
     let script = "
-        timeout 20 cat fifo >first & q hold --lease fifo a; wait
+        timeout 60 cat fifo >first & q hold --lease fifo a; wait
         serve first; q extend --lease fifo >second
         q extend --lease <(cat second) >third
         q extend --lease /dev/fd/7 7<third

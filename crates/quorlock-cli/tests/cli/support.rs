@@ -18,7 +18,7 @@ use crate::environment::{cli, isolated};
 /// The timeout for every wait. No process in these tests should run this long.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// A request timeout that a busy host can meet. The CLI caps it at a third of the TTL.
-const GENEROUS_TIME_LIMIT: &str = "10s";
+const GENEROUS_TIME_LIMIT: &str = "20s";
 /// The default value of `max_ttl`.
 const MAX_TTL: Duration = Duration::from_secs(60);
 
@@ -38,6 +38,8 @@ pub(crate) struct Nodes {
     runtime: Runtime,
     /// The CLI's request timeout, or `None` for its default.
     time_limit: Option<&'static str>,
+    /// The CLI's TTL, or `None` for its default.
+    ttl: Option<Duration>,
 }
 
 impl Nodes {
@@ -64,6 +66,11 @@ impl Nodes {
         Self { time_limit: None, ..self }
     }
 
+    /// Gives the CLI the longest TTL, for a test whose requests need all of the generous timeout.
+    pub(crate) fn with_long_ttl(self) -> Self {
+        Self { ttl: Some(MAX_TTL), ..self }
+    }
+
     pub(crate) fn set_round_trip(&self, round_trip: Duration) {
         for index in 0..self.cluster.len() {
             self.cluster.proxy(index).slow(round_trip / 2);
@@ -79,7 +86,7 @@ impl Nodes {
             cluster.bootstrap(prefix, MAX_TTL).await.unwrap();
             cluster
         });
-        Self { cluster, runtime, time_limit: Some(GENEROUS_TIME_LIMIT) }
+        Self { cluster, runtime, time_limit: Some(GENEROUS_TIME_LIMIT), ttl: None }
     }
 
     /// Returns the nodes shared by all tests that inject no faults. Each test must use its own lock
@@ -105,6 +112,9 @@ impl Nodes {
         let mut settings = vec![("QUORLOCK_NODES", self.urls())];
         if let Some(limit) = self.time_limit {
             settings.push(("QUORLOCK_TIME_LIMIT", limit.to_owned()));
+        }
+        if let Some(ttl) = self.ttl {
+            settings.push(("QUORLOCK_TTL", format!("{}s", ttl.as_secs())));
         }
         settings
     }
@@ -406,6 +416,11 @@ pub(crate) fn text(output: &Output) -> String {
 pub(crate) fn messages(output: &Output) -> String {
     let all = String::from_utf8_lossy(&output.stderr);
     all.split_inclusive('\n').filter(|line| !line.contains("the schedule uses TZ=XXX")).collect()
+}
+
+/// Removes the message that explains a wait, which a busy host can cause even for a free lock.
+pub(crate) fn without_wait_reason(printed: &str) -> String {
+    printed.split_inclusive('\n').filter(|line| !line.starts_with("quorlock: waiting: ")).collect()
 }
 
 /// A command prefix that starts a process as PID 1 of a new PID namespace, as a container runtime

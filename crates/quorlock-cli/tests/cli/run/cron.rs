@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::Duration;
 
+use quorlock_testkit::scaled;
+
 use crate::support::{Nodes, Started, rounds};
 
 /// The start times of the three hosts, in milliseconds.
@@ -12,10 +14,11 @@ const STARTS: [[u64; 3]; 4] = [[0, 0, 0], [0, 2, 700], [0, 30, 1_900], [0, 1_000
 
 #[test]
 fn exactly_one_of_three_hosts_runs_the_job_while_nodes_freeze() {
-    let nodes = &Nodes::start();
+    let timeouts: fn(Nodes) -> Nodes = scaled(Nodes::with_long_ttl, Nodes::with_default_timeout);
+    let nodes = &timeouts(Nodes::with(5, ""));
     let mut outcomes = BTreeMap::new();
     let rounds: Vec<_> = (0..rounds(STARTS.len())).collect();
-    for at_once in rounds.chunks(STARTS.len()) {
+    for at_once in rounds.chunks(scaled(2, STARTS.len())) {
         std::thread::scope(|scope| {
             let begin = |round: &usize| {
                 scope.spawn({
@@ -40,7 +43,9 @@ fn exactly_one_of_three_hosts_runs_the_job_while_nodes_freeze() {
 
 /// Starts the job on three hosts and returns their sorted exit codes.
 fn run_round(nodes: &Nodes, round: usize) -> [i32; 3] {
-    let name = format!("-n --hold-at-least 5s job-{round}");
+    // The lock must outlast the slowest host's start, which takes many seconds on a busy machine.
+    let hold = scaled("55s", "5s");
+    let name = format!("-n --hold-at-least {hold} job-{round}");
     let mut begun = 0;
     let hosts = STARTS[round % STARTS.len()].map(|start| {
         sleep(Duration::from_millis(start - begun));

@@ -7,7 +7,7 @@ use quorlock_testkit::skip;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Nodes, Started, messages, text, until, zone_with};
+use crate::support::{Nodes, Started, messages, text, until, without_wait_reason, zone_with};
 
 /// Runs `quorlock LINE` and returns its exit code and output. `line` is split at spaces.
 pub(crate) fn quorlock(nodes: &Nodes, line: &str) -> (i32, String) {
@@ -107,6 +107,7 @@ fn an_attempt_runs_until_its_host_is_killed_and_then_has_died() {
     nodes.send_to_first(5, &["DEL", "killed-host"]);
     assert_eq!(outcomes(nodes, "killed-host"), ["died"]);
     let printed = quorlock(nodes, "run --verbose --once v1 killed-host -- true").1;
+    let printed = without_wait_reason(&printed);
     let events = ["started", "took over from web-1: died", "finished after "];
     let starts = events.map(|event| format!("quorlock: `killed-host` for `v1`: {event}"));
     assert_eq!(

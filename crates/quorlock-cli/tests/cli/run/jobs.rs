@@ -80,7 +80,9 @@ fn every_job_is_listed_at_the_limit_and_a_job_beyond_it_is_explained() {
         redis.call('ZADD', 'quorlock:history:' .. name, '1', ARGV[4])
         redis.call('ZADD', 'quorlock:jobs:', '9000000000000', name)
     end";
-    let (nodes, entry) = (Nodes::with(1, ""), "1\tat=1\tclient=c\tpid=1\tend=ok:0\tms=5");
+    // The list of jobs has several megabytes.
+    let nodes = Nodes::with(1, "").with_long_ttl();
+    let entry = "1\tat=1\tclient=c\tpid=1\tend=ok:0\tms=5";
     let padding = "x".repeat(MAX_KEY_BYTES - 4);
     let mut total = 0;
     for (count, option) in [(MAX_UNSCHEDULED_JOBS, "--once 1"), (MAX_JOBS, "--schedule @daily")] {

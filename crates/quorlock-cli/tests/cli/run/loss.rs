@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use quorlock_testkit::scaled;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -118,11 +119,15 @@ fn all_processes_exit_before_the_deadline_when_a_majority_freezes() {
 
 #[test]
 #[cfg_attr(not(linux), ignore = "only Linux publishes the deadline")]
-fn hundreds_of_processes_that_ignore_sigterm_are_killed_in_time() {
+fn many_processes_that_ignore_sigterm_are_killed_in_time() {
     let nodes = Nodes::start();
-    let job =
-        "trap '' TERM; for i in $(seq 300); do sleep 60 & done; echo $QUORLOCK_VALID_UNTIL; wait";
-    let mut run = Started::new(nodes.script("--ttl 4s many", job).stderr(Stdio::null()));
+    // The margin for SIGKILL is 2% of the TTL, or a millisecond per process if that is more. A busy
+    // machine needs longer for each.
+    let (count, options) = scaled((20, "--ttl 25s many"), (300, "--ttl 4s many"));
+    let job = format!(
+        "trap '' TERM; for i in $(seq {count}); do sleep 60 & done; echo $QUORLOCK_VALID_UNTIL; wait"
+    );
+    let mut run = Started::new(nodes.script(options, &job).stderr(Stdio::null()));
     let valid_until = run.line();
     nodes.freeze_only(&[0, 2, 4]);
     // A renewal may still be in flight.

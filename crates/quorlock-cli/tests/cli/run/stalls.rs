@@ -10,7 +10,9 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Signal;
 
 use super::history::outcomes;
-use crate::support::{Nodes, Started, text, until, with_default_signals, zone_with};
+use crate::support::{
+    Nodes, Started, text, until, with_default_signals, without_wait_reason, zone_with,
+};
 
 #[test]
 fn a_full_pipe_for_messages_does_not_stop_the_renewal() {
@@ -29,7 +31,7 @@ fn a_full_pipe_for_messages_does_not_stop_the_renewal() {
     let mut messages = String::new();
     reader.read_to_string(&mut messages).unwrap();
     assert_eq!(started.wait().code(), Some(0));
-    assert_eq!(messages.trim().lines().count(), 3, "{}", messages.trim());
+    assert_eq!(without_wait_reason(&messages).trim().lines().count(), 3, "{}", messages.trim());
 }
 
 #[test]

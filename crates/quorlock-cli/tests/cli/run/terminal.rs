@@ -4,11 +4,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quorlock_testkit::skip;
+use quorlock_testkit::{scaled, skip};
 use rustix::process::Signal;
 
 use super::screen::Screen;
-use crate::support::{Nodes, Started, until};
+use crate::support::{Nodes, Started, until, without_wait_reason};
 
 const PROMPT: &str = "READY> ";
 const CTRL_C: &str = "\x03";
@@ -43,17 +43,17 @@ fn is_installed(program: &str) -> bool {
 
 fn shown(run: &str, directory: &Path, steps: &[Step]) -> String {
     let bash = ["bash", "--norc", "--noprofile", "-i"];
-    let nodes = Nodes::shared().urls();
+    let nodes = Nodes::shared();
     let mut screen = Screen::start(&bash, |command| {
         let command = command.current_dir(directory).env("RUN", run).env("PS1", PROMPT);
-        command.env("QUORLOCK_NODES", nodes).env("HISTFILE", "").env("LESS", "")
+        command.envs(nodes.settings()).env("HISTFILE", "").env("LESS", "")
     });
     screen.wait_for(PROMPT);
     for (keys, text) in steps {
         screen.press(keys);
         screen.wait_for(text);
     }
-    without_process_ids(&screen.text())
+    without_process_ids(&without_wait_reason(&screen.text()))
 }
 
 /// Removes the PID from lines such as `[1] 4711`, which a shell prints for a background job.
@@ -132,12 +132,11 @@ fn ctrl_z_also_stops_the_wait_for_the_lock() {
     assert_eq!(holder.line(), "held");
     let mut screen = Screen::start(&["bash", "--norc", "--noprofile", "-i"], |command| {
         let command = command.env("QUORLOCK", env!("CARGO_BIN_EXE_quorlock")).env("PS1", PROMPT);
-        command.env("QUORLOCK_NODES", nodes.urls())
+        command.envs(nodes.settings())
     });
     screen.wait_for(PROMPT);
     screen.press("\"$QUORLOCK\" run stopped-wait -- echo it ran\n");
-    // There is no output yet to show that the wait has started.
-    std::thread::sleep(Duration::from_millis(300));
+    screen.wait_for("quorlock: waiting: ");
     screen.press(CTRL_Z);
     screen.wait_for(PROMPT);
     holder.process().signal(Signal::TERM);
@@ -220,9 +219,8 @@ fn ctrl_z_does_not_leave_the_command_stopped_without_a_shell() {
     let nodes = Nodes::shared();
     let run = [env!("CARGO_BIN_EXE_quorlock"), "run", "no-shell", "--"];
     let program = ["sh", "-c", "echo go; read word; echo got $word"];
-    let mut screen = Screen::start(&[&run[..], &program].concat(), |command| {
-        command.env("QUORLOCK_NODES", nodes.urls())
-    });
+    let mut screen =
+        Screen::start(&[&run[..], &program].concat(), |command| command.envs(nodes.settings()));
     screen.wait_for("go");
     screen.press(CTRL_Z);
     // Give the launcher time to try to stop itself.
@@ -235,8 +233,7 @@ fn ctrl_z_does_not_leave_the_command_stopped_without_a_shell() {
 fn ctrl_z_does_not_leave_the_commands_own_group_stopped_without_a_shell() {
     let script = "trap 'echo continued; kill $!' CONT; sleep 60 & echo go; wait";
     let run = ["quorlock", "run", "own-group", "--", "timeout", "1m", "sh", "-c", script];
-    let mut screen =
-        Screen::start(&run, |command| command.env("QUORLOCK_NODES", Nodes::shared().urls()));
+    let mut screen = Screen::start(&run, |command| command.envs(Nodes::shared().settings()));
     screen.wait_for("go");
     screen.press(CTRL_Z);
     screen.wait_for("continued");
@@ -245,9 +242,12 @@ fn ctrl_z_does_not_leave_the_commands_own_group_stopped_without_a_shell() {
 #[test]
 fn the_terminal_is_restored_after_the_command_is_killed() {
     let nodes = Nodes::shared();
-    let script = "\"$QUORLOCK\" run --ttl 1s --max-hold 100ms raw -- sh -c 'trap \"\" TERM; stty raw -echo; while :; do sleep 0.1; done'; stty -a";
-    let mut screen = Screen::start(&["sh", "-c", script], |command| {
-        command.env("QUORLOCK", env!("CARGO_BIN_EXE_quorlock")).env("QUORLOCK_NODES", nodes.urls())
+    let ttl = scaled("4s", "1s");
+    let job = "trap \"\" TERM; stty raw -echo; while :; do sleep 0.1; done";
+    let script =
+        format!("\"$QUORLOCK\" run --ttl {ttl} --max-hold 100ms raw -- sh -c '{job}'; stty -a");
+    let mut screen = Screen::start(&["sh", "-c", &script], |command| {
+        command.env("QUORLOCK", env!("CARGO_BIN_EXE_quorlock")).envs(nodes.settings())
     });
     until("`stty` has printed the modes", || screen.text().contains("echok").then_some(()));
     screen.wait_for(" icanon ");
