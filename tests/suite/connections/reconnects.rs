@@ -452,7 +452,7 @@ async fn a_process_exits_promptly_and_releases_its_lock_while_nodes_are_frozen()
     // The process drops its guard, waits up to one second for the releases to be confirmed, and
     // exits.
     assert_eq!(process.end().await, Vec::<String>::new());
-    let (redlock, _) = connected(builder(&cluster), 3).await;
+    let (redlock, _) = connected(builder(&cluster).time_limit(BOUND), 3).await;
     assert!(redlock.try_lock("a").await.unwrap().is_some(), "a majority should have released it");
     for i in [1, 3] {
         cluster.node(i).resume().await.unwrap();

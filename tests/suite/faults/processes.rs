@@ -12,8 +12,8 @@ use tokio::time::{sleep, sleep_until};
 
 use crate::support::other_process::OtherProcess;
 use crate::support::{
-    TTL, builder_via, eventually, five_hosts, five_proxied_hosts, holders, plaintext_cluster,
-    pttls, redlock,
+    TTL, builder_via, connected, eventually, five_hosts, five_proxied_hosts, holders, patient,
+    plaintext_cluster, pttls, redlock,
 };
 
 const RESOURCE: &str = "report";
@@ -25,10 +25,11 @@ const TOO_LATE: &str = "error a quorum granted `report` too late";
 async fn g1_a_lock_held_in_one_process_is_denied_in_another_until_it_is_released() {
     let cluster = five_hosts().await;
     let urls = cluster.urls();
-    let mut contender = start("acquire", &urls, &[]);
+    let long_ttl = [("--ttl", "60000")];
+    let mut contender = start("acquire", &urls, &long_ttl);
     contender.expect("ready").await;
     for _ in 0..5 {
-        let mut holder = start("hold", &urls, &[]);
+        let mut holder = start("hold", &urls, &long_ttl);
         holder.expect("acquired").await;
         contender.send_line("try").await;
         contender.expect("denied").await;
@@ -103,8 +104,10 @@ async fn g5_a_holder_stalled_beyond_its_ttl_is_notified_as_soon_as_it_resumes() 
     holder.expect("acquired").await;
     holder.stall();
     eventually("the keys expire", async || holders(&cluster, RESOURCE).await == "00000").await;
-    let redlock = redlock(&cluster);
+    let (redlock, _) = connected(patient(&cluster), 5).await;
     let guard = redlock.lock(RESOURCE).await.unwrap();
+    eventually("every node has the new key", async || holders(&cluster, RESOURCE).await == "11111")
+        .await;
     let ours = values(&cluster).await;
 
     holder.resume();

@@ -287,7 +287,7 @@ async fn uptime(node: &Node) -> Duration {
 async fn unused_servers_with_a_long_uptime_grant_the_first_lock_immediately() {
     for size in [1, 3] {
         let cluster = old_nodes(size).await;
-        let redlock = patient(&cluster).build().unwrap();
+        let redlock = builder(&cluster).build().unwrap();
         let guard = redlock.try_lock("a").await.unwrap().expect("the lock should be free");
         guard.release().await.unwrap();
         redlock.close(BOUND).await.unwrap();

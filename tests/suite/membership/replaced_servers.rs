@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use quorlock::{Builder, Event, Guard, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::scaled;
 use tokio::task::JoinSet;
 
 use crate::support::embedded::cut;
@@ -66,6 +67,7 @@ async fn a_held_lock_survives_replacing_every_server_under_load() {
         .collect();
     let handle = |events: &Events| {
         let builder = builder_for(urls.clone()).prefix("replaced/").ttl(TTL).max_ttl(TTL);
+        let builder = builder.time_limit(scaled(TTL / 3, TTL / 20));
         builder.observer(events.clone()).build().unwrap()
     };
     let (events, competitor_events) = (Events::default(), Events::default());

@@ -3,7 +3,7 @@
 //! Most tests check this to the millisecond in paused time. The last test uses the real clock.
 
 use crate::support::{
-    BOUND, Events, MS, TTL, assert_no_residue, cluster, eventually, margin, pipes, redlock,
+    BOUND, Events, MS, TTL, assert_no_residue, builder, cluster, eventually, margin, pipes,
 };
 use futures::FutureExt;
 use futures::future::join_all;
@@ -340,10 +340,15 @@ const TRIALS: usize = 100;
 /// How many times to pause a majority before concluding that the host is too busy.
 const MAX_FREEZES: usize = 32;
 
+/// Returns the TTL of a trial, which counts only if the host's timers are less than 1% of it late.
+fn trial_ttl() -> Duration {
+    scaled(5 * TTL, TTL)
+}
+
 #[tokio::test]
 async fn g5_loss_is_reported_before_the_validity_ends_in_100_trials_with_a_paused_majority() {
     let cluster = cluster(5).await;
-    let redlock = redlock(&cluster);
+    let redlock = builder(&cluster).ttl(trial_ttl()).build().unwrap();
     let mut dice = Dice::new(5, "suite");
     let mut counted = 0;
     for _ in 0..MAX_FREEZES {
@@ -391,7 +396,7 @@ async fn freeze_once(cluster: &Cluster, redlock: &Redlock, dice: &mut Dice) -> V
             .await
             .expect("the lock should be free");
         watches.push(tokio::spawn(watch(guard)));
-        sleep(dice.duration_below(2 * TTL / 3 / GUARDS)).await;
+        sleep(dice.duration_below(2 * trial_ttl() / 3 / GUARDS)).await;
     }
     let first = dice.below(cluster.len());
     let majority = (0..3).map(|i| cluster.node((first + i) % cluster.len()));
@@ -430,7 +435,7 @@ async fn watch(guard: Guard) -> Trial {
 async fn control(guard: &Guard) -> (time::Instant, time::Instant) {
     let mut deadline = guard.valid_until().expect("a new lock should be valid");
     loop {
-        sleep_until((deadline - margin(TTL) + 2 * MS).into()).await;
+        sleep_until((deadline - margin(trial_ttl()) + 2 * MS).into()).await;
         for _ in 0..4 {
             tokio::task::yield_now().await;
         }

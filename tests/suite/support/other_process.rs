@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quorlock_testkit::Tls;
+use quorlock_testkit::{Tls, scaled};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
@@ -40,9 +40,13 @@ impl OtherProcess {
     ) -> Self {
         let client = env!("CARGO_BIN_EXE_quorlock-test-client");
         let words = [program, &[client, mode]].concat();
+        // A short TTL implies a request timeout that a busy machine misses. The library caps this one
+        // at a third of the TTL, and `options` can override it.
+        let generous_timeout = ["--time-limit", &BOUND.as_millis().to_string()];
         let mut child = Command::new(words[0])
             .args(&words[1..])
             .args(urls)
+            .args(scaled(&generous_timeout[..], &[]))
             .args(options.iter().flat_map(|(option, value)| [option, value]))
             .args(["--max-ttl", &MAX_TTL.as_millis().to_string()])
             .stdin(Stdio::piped())
