@@ -2,6 +2,8 @@
 
 #![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Barrier, Mutex};
 use std::thread;
@@ -505,6 +507,18 @@ impl HandleKind {
     }
 }
 
+/// Lets other workers take the task that this worker has reserved, before each poll of `future`. On
+/// a busy machine, a timer can wake a task just before the worker picks `future`, which the library
+/// cannot prevent.
+async fn without_reserved_task<F: Future>(future: F) -> F::Output {
+    let mut future = pin!(future);
+    let poll = poll_fn(|cx| {
+        drop(tokio::spawn(async {}));
+        future.as_mut().poll(cx)
+    });
+    poll.await
+}
+
 /// If the last step wakes the successor, tokio reserves that task for the holder's worker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_successor_keeps_running_if_the_holder_blocks_its_worker() {
@@ -537,7 +551,7 @@ async fn the_successor_keeps_running_if_the_holder_blocks_its_worker() {
             spawn_blocking(|| drop(tokio::spawn(async {})));
             is_done.recv_timeout(BOUND)
         };
-        let outcome = tokio::spawn(hold_and_block).await.unwrap();
+        let outcome = tokio::spawn(without_reserved_task(hold_and_block)).await.unwrap();
         assert!(outcome.is_ok(), "the successor never returned: {handle:?}, {step:?}");
     }
 }
