@@ -178,12 +178,14 @@ async fn the_semaphores_of_a_fleet_do_not_keep_a_small_server_saturated() {
 #[tokio::test(start_paused = true)]
 async fn the_polls_of_fenced_locks_behind_long_holds_do_not_sustain_an_overload() {
     let (nodes, ..) = pipes(1);
-    nodes[0].add_native_delete("delex");
     nodes[0].limit_capacity(Duration::from_micros(250), Duration::from_micros(2_200));
     let mut dice = Dice::new(1, "starts");
     let mut handles = Vec::new();
     for _ in 0..16 {
-        handles.push(connect(&nodes, 10 * SECOND).await);
+        let redlock = connect(&nodes, 10 * SECOND).await;
+        // Let the handle measure the round trip of the idle server.
+        redlock.lock("first").run(async {}).await.unwrap();
+        handles.push(redlock);
     }
     for redlock in &handles {
         for name in 0..9 {
