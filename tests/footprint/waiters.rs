@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorlock::{Builder, Guard, Redlock, Retry};
+use quorlock_testkit::poll::eventually;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -19,9 +20,6 @@ use crate::plan::Plan;
 
 /// A retry policy so slow that there are periods in which no task makes an attempt.
 const SLOW_RETRY: Retry = Retry::between(Duration::from_secs(8), Duration::from_secs(16));
-/// The number of additional readings. Together they take less than the shortest retry delay.
-const SAMPLES: u32 = 4;
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn run(plan: &Plan) -> Outcome {
@@ -36,23 +34,13 @@ pub(crate) async fn run(plan: &Plan) -> Outcome {
 async fn idle(plan: &Plan) -> Outcome {
     let fixture = Fixture::open(plan, plan.with_long_timeout().retry(SLOW_RETRY)).await?;
     let waiters = fixture.wait(plan).await?;
-    // On a busy host, requests to nodes that are starved of CPU time can also look idle. Take
-    // several readings and keep the lowest.
-    let tasks = plan.nodes() + 1 + waiters.len();
-    let mut waiting = Reading::quiet(tasks).await?;
-    for _ in 0..SAMPLES {
-        sleep(SAMPLE_INTERVAL).await;
-        let again = Reading::quiet(tasks).await?;
-        if again.bytes < waiting.bytes {
-            waiting = again;
-        }
-    }
+    let waiting = read_when_idle(&fixture.redlock, plan.nodes() + 1 + waiters.len()).await?;
     let each = |value: i64| value as f64 / plan.waiters as f64;
     report("bytes_per_waiter", each(waiting.bytes - fixture.before.bytes));
     report("blocks_per_waiter", each(waiting.blocks - fixture.before.blocks));
     report("tasks_per_waiter", each(waiting.tasks - fixture.before.tasks));
     drop(waiters);
-    let after = Reading::quiet(plan.nodes() + 1).await?;
+    let after = read_when_idle(&fixture.redlock, plan.nodes() + 1).await?;
     report("bytes_left", after.bytes - fixture.before.bytes);
     report("tasks_left", after.tasks - fixture.before.tasks);
     Ok(())
@@ -70,9 +58,29 @@ async fn busy(plan: &Plan) -> Outcome {
     report("bytes_per_waiter_busy_most", each(peak.bytes - fixture.before.bytes));
     report("tasks_per_waiter_busy_most", each(peak.tasks - fixture.before.tasks));
     drop(waiters);
-    let after = Reading::quiet(plan.nodes() + 1).await?;
+    let after = read_when_idle(&fixture.redlock, plan.nodes() + 1).await?;
     report("bytes_left_busy", after.bytes - fixture.before.bytes);
     Ok(())
+}
+
+/// Takes a reading when at most `tasks` tasks are alive and no request is in flight.
+///
+/// A process that waits for a slow node also looks idle, but each of its requests has a waker, which
+/// keeps the memory of a task allocated even after that task has been aborted.
+async fn read_when_idle(redlock: &Redlock, tasks: usize) -> Outcome<Reading> {
+    wait_for_replies(redlock).await;
+    Reading::quiet(tasks).await?;
+    // The attempts that were denied or canceled have now sent their rollbacks.
+    wait_for_replies(redlock).await;
+    Reading::quiet(tasks).await
+}
+
+/// Waits until every node has replied to the requests so far, even if it has to be reconnected.
+async fn wait_for_replies(redlock: &Redlock) {
+    for (node, _) in redlock.nodes() {
+        let replies = async || redlock.raw_command(&node, &["PING"]).await.is_ok();
+        eventually(TIMEOUT, "the node replies", replies).await;
+    }
 }
 
 /// A held lock, and a baseline reading from before any task waited for it.
@@ -89,7 +97,7 @@ impl Fixture {
         let redlock = builder.ttl(TIMEOUT * 3).observer(counts.clone()).build()?;
         load::cycles(&redlock, WARM_UP).await;
         let held = redlock.lock("one").await?;
-        let before = Reading::quiet(plan.nodes() + 1).await?;
+        let before = read_when_idle(&redlock, plan.nodes() + 1).await?;
         Ok(Self { redlock, counts, _held: held, before })
     }
 
