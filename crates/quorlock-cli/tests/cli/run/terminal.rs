@@ -95,7 +95,7 @@ fn the_keyboard_reaches_a_command_that_starts_its_own_process_group() {
 
 #[test]
 fn a_command_that_traps_ctrl_c_receives_it_once() {
-    let script = "$RUN sh -c 'trap \"echo INT\" INT; echo go; for i in 1 2 3 4 5 6; do sleep 0.1; done; exit 4'; echo $?\n";
+    let script = "$RUN sh -c 'trap \"echo INT; seen=1\" INT; echo go; until [ $seen ]; do sleep 0.1; done; sleep 0.6; exit 4'; echo $?\n";
     assert_same_output(&[], &[(script, "\ngo"), (CTRL_C, PROMPT)]);
 }
 
@@ -142,6 +142,9 @@ fn ctrl_z_also_stops_the_wait_for_the_lock() {
     holder.process().signal(Signal::TERM);
     screen.press("sleep 0.5\n");
     screen.wait_for(PROMPT);
+    // The stopped job must leave the lock to other clients.
+    let other = Started::new(&mut nodes.script("stopped-wait", "echo acquired"));
+    assert_eq!(other.line(), "acquired");
     assert!(!screen.text().contains("\nit ran"));
     screen.press("fg\n");
     screen.wait_for("\nit ran");
@@ -167,10 +170,12 @@ fn kill_terminates_a_background_command() {
     assert_same_output(
         &[],
         &[
-            ("$RUN sleep 30 &\n", PROMPT),
+            ("$RUN sh -c ': >started; exec sleep 60' &\n", PROMPT),
+            ("until rm started 2>/dev/null; do sleep 0.05; done\n", PROMPT),
             // The shell reports a job's exit only when it next checks, so sleep until the job is
             // gone.
-            ("kill %1; sleep 2; wait %1; echo code $?\n", PROMPT),
+            ("kill %1; while kill -0 $! 2>/dev/null; do sleep 0.05; done; sleep 0.05\n", PROMPT),
+            ("wait $!; echo code $?\n", PROMPT),
         ],
     );
 }
