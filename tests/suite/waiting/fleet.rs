@@ -26,7 +26,7 @@ struct Fleet {
     /// The time between two calls, which go to random handles for random names.
     interval: Duration,
     names: usize,
-    /// How many calls may hold a name at once. With more than one, the calls use `any_of`.
+    /// How many calls may hold a name concurrently. With more than one, the calls use `any_of`.
     slots: usize,
     ttl: Duration,
     per_command: Duration,

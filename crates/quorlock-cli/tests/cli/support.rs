@@ -92,7 +92,7 @@ impl Nodes {
     /// Returns the nodes shared by all tests that inject no faults. Each test must use its own lock
     /// names.
     pub(crate) fn shared() -> &'static Self {
-        // Many tests use these nodes at once, and their processes would starve a single thread.
+        // Many tests use these nodes concurrently, and their processes would starve one thread.
         static SHARED: LazyLock<Nodes> = LazyLock::new(|| Nodes::of(Cluster::builder(5), "", 5));
         &SHARED
     }
