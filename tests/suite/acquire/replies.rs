@@ -11,7 +11,7 @@ use std::fmt::{Debug, Write};
 use std::time::Duration;
 
 use quorlock::{Builder, Error, Guard, NodeErrorKind, Redlock};
-use quorlock_testkit::Cluster;
+use quorlock_testkit::{Cluster, scaled};
 use tokio::time::Instant;
 
 use self::table::{Class, Row, TABLE};
@@ -20,8 +20,13 @@ use crate::support::{
     BOUND, Events, MINUTE, connected, eventually, lists_failure, plaintext_cluster,
 };
 
-/// The request timeout in tests where a node does not reply.
-const LIMIT: Duration = Duration::from_millis(250);
+/// A wait timeout that a test can wait out for every reply.
+const SHORT_WAIT: Duration = Duration::from_millis(50);
+
+/// Returns the request timeout in tests where a node does not reply. The other nodes must meet it.
+fn short_timeout() -> Duration {
+    Duration::from_millis(scaled(1_000, 250))
+}
 
 /// A handle that is connected to five nodes, some of them fake and the rest from a cluster.
 struct Setup {
@@ -53,7 +58,7 @@ impl Setup {
     }
 
     async fn for_row(row: &Row, others: &Cluster) -> Self {
-        let setup = Self::new(others, if row.is_silent() { LIMIT } else { BOUND }).await;
+        let setup = Self::new(others, if row.is_silent() { short_timeout() } else { BOUND }).await;
         setup.answers(Scope::Acquires, row.behavior);
         setup
     }
@@ -138,7 +143,7 @@ async fn a_majority_counts_only_if_it_grants_and_its_failures_are_reported_per_n
             let releases = fake.count(Verb::Release, row.name);
             let expected = !matches!(row.class, Class::NotApplied(_));
             assert_eq!(releases > 0, expected, "{}: {releases} releases", row.name);
-            let connections = fake.accepted();
+            let connections = fake.used_connections();
             assert_nothing_was_resent(row, fake);
             assert!(connections == 1 || !row.keeps_connection(), "{}: reconnected", row.name);
             assert!(connections > 1 || !row.breaks_connection(), "{}: not reconnected", row.name);
@@ -216,9 +221,9 @@ async fn a_permanent_error_fails_immediately_and_other_errors_wait_for_the_timeo
     for row in TABLE {
         let mut setup = Setup::for_row(row, &others).await;
         let is_final = matches!(row.class, Class::NotApplied(NodeErrorKind::Misconfigured));
-        let limit = if is_final { 10 * MINUTE } else { LIMIT / 5 };
+        let limit = if is_final { 10 * MINUTE } else { SHORT_WAIT };
         if is_final {
-            let accepted = setup.redlock.lock("accepted").wait_for(LIMIT / 5).await.unwrap_err();
+            let accepted = setup.redlock.lock("accepted").wait_for(SHORT_WAIT).await.unwrap_err();
             assert!(accepted.is_worth_retrying(), "{}: {accepted}", row.name);
             // A permanent error is final only for a handle that the nodes have never accepted.
             setup.redlock =
@@ -315,7 +320,7 @@ async fn a_release_is_resent_until_it_gets_a_valid_reply() {
         ("closed", Behavior::Closes(b"*3\r\n:1\r\n")),
         ("silent", Behavior::Hangs(b"*3\r\n:1\r\n")),
     ] {
-        let mut setup = Setup::new(&others, LIMIT).await;
+        let mut setup = Setup::new(&others, short_timeout()).await;
         let guard = setup.redlock.lock(name).await.unwrap();
         setup.answers(Scope::Locks, behavior);
         let report = guard.release().await.unwrap();

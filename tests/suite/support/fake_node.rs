@@ -3,7 +3,7 @@
 //! By default it completes the handshake and grants every lock. A test can replace its replies with
 //! arbitrary bytes, and inspect the commands that it received.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -75,6 +75,8 @@ pub(crate) struct LockCommand {
     pub(crate) verb: Verb,
     pub(crate) key: String,
     pub(crate) lock_value: String,
+    /// The number of the connection on which the command arrived.
+    connection: u64,
     by_script: bool,
 }
 
@@ -153,6 +155,14 @@ impl FakeNode {
         self.shared.state().accepted
     }
 
+    /// Returns how many connections have carried a lock command. A busy machine can cause other
+    /// connections, because the client makes a second attempt if a handshake is slow.
+    pub(crate) fn used_connections(&self) -> usize {
+        let state = self.shared.state();
+        let used: HashSet<u64> = state.received.iter().map(|it| it.connection).collect();
+        used.len()
+    }
+
     /// Returns how many bytes of `Huge` and `Endless` replies the node has managed to write.
     pub(crate) fn filler_bytes(&self) -> u64 {
         self.shared.filler_bytes.load(Ordering::SeqCst)
@@ -172,7 +182,7 @@ impl Shared {
 
     /// Records a command. Returns how to reply to it, its normal reply, and its lock value (empty
     /// if it has none).
-    fn receive(&self, words: &[String]) -> (Behavior, Vec<u8>, String) {
+    fn receive(&self, words: &[String], connection: u64) -> (Behavior, Vec<u8>, String) {
         let mut state = self.state();
         let is = |index: usize, word: &str| {
             words.get(index).is_some_and(|it| it.eq_ignore_ascii_case(word))
@@ -181,7 +191,7 @@ impl Shared {
             let hash = Script::new(&words[2]).get_hash().to_owned();
             state.scripts.extend(verb_of(&words[2]).map(|verb| (hash, verb)));
         }
-        let received = state.lock_command(words);
+        let received = state.lock_command(words, connection);
         let (scope, behavior) = state.behavior;
         let is_in_scope = match received.as_ref().map(|received| received.verb) {
             Some(Verb::Acquire) => scope != Scope::Hello,
@@ -195,7 +205,7 @@ impl Shared {
                 HELD_BY_ANOTHER.to_vec()
             }
             Some(received) => normal_reply(received),
-            None => handshake_reply(words, state.accepted),
+            None => handshake_reply(words, connection),
         };
         let lock_value =
             received.as_ref().map(|received| received.lock_value.clone()).unwrap_or_default();
@@ -214,11 +224,17 @@ impl State {
             && [&b"$-1\r\n"[..], b"_\r\n", b":0\r\n"].contains(&bytes)
     }
 
-    fn lock_command(&self, words: &[String]) -> Option<LockCommand> {
+    fn lock_command(&self, words: &[String], connection: u64) -> Option<LockCommand> {
         match words[0].as_str() {
             "SET" => {
                 let (key, lock_value) = (words[1].clone(), words[2].clone());
-                Some(LockCommand { verb: Verb::Acquire, key, lock_value, by_script: false })
+                Some(LockCommand {
+                    verb: Verb::Acquire,
+                    key,
+                    lock_value,
+                    connection,
+                    by_script: false,
+                })
             }
             script @ ("EVAL" | "EVALSHA") => {
                 let verb = match script {
@@ -227,7 +243,7 @@ impl State {
                 };
                 let keys: usize = words[2].parse().ok()?;
                 let (key, lock_value) = (words[3].clone(), words[3 + keys].clone());
-                Some(LockCommand { verb, key, lock_value, by_script: true })
+                Some(LockCommand { verb, key, lock_value, connection, by_script: true })
             }
             _ => None,
         }
@@ -290,13 +306,14 @@ async fn serve(listener: TcpListener, shared: Arc<Shared>) {
     let mut connections = JoinSet::new();
     loop {
         let (stream, _) = listener.accept().await.expect("the listener accepts a connection");
-        shared.state().accepted += 1;
-        connections.spawn(serve_connection(stream, Arc::clone(&shared)));
+        let mut state = shared.state();
+        state.accepted += 1;
+        connections.spawn(serve_connection(stream, state.accepted, Arc::clone(&shared)));
     }
 }
 
 /// Serves one connection until it closes. An error means that the client has disconnected.
-async fn serve_connection(stream: TcpStream, shared: Arc<Shared>) -> io::Result<()> {
+async fn serve_connection(stream: TcpStream, number: u64, shared: Arc<Shared>) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let (read, write) = stream.into_split();
     let mut responder = Responder { write, shared: Arc::clone(&shared), hangs: false };
@@ -309,7 +326,7 @@ async fn serve_connection(stream: TcpStream, shared: Arc<Shared>) -> io::Result<
     }
     let mut read = RespReader::new(read);
     while let Some(words) = read.command().await {
-        let (behavior, normal_reply, lock_value) = shared.receive(&words);
+        let (behavior, normal_reply, lock_value) = shared.receive(&words, number);
         if !responder.respond(behavior, &normal_reply, &lock_value).await? {
             return Ok(());
         }
