@@ -8,7 +8,7 @@ use quorlock::seam::cli::history::{Ending, MAX_ATTEMPTS, MAX_UNSCHEDULED_JOBS, P
 use quorlock::{Error, InvalidInput, JobOutcome, Redlock, Resources};
 use tokio::time::{Instant, advance, sleep, timeout};
 
-use crate::support::{BOUND, MINUTE, builder_for, cluster, pipes};
+use crate::support::{BOUND, MINUTE, cluster, patient, pipes};
 
 async fn run(redlock: &Redlock, run: &str, output: Result<(), ()>) {
     let outcome = redlock.lock("a").with_history().run_job(run, async { output }).await;
@@ -55,10 +55,10 @@ async fn a_lost_lock_is_not_recorded_as_a_timeout() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blocking_job_is_recorded_on_servers() {
     let cluster = cluster(3).await;
-    let redlock = builder_for(cluster.urls()).build_blocking().unwrap();
+    let redlock = patient(&cluster).build_blocking().unwrap();
     let job = move || redlock.try_lock("a").with_history().run_job("1", |_| Err::<(), _>(3));
     assert_eq!(tokio::task::spawn_blocking(job).await.unwrap().unwrap(), JobOutcome::Failed(3));
-    let reader = builder_for(cluster.urls()).build().unwrap();
+    let reader = patient(&cluster).build().unwrap();
     reader.connect().await.unwrap();
     assert_eq!(endings(&reader).await, [Some(Ending::Failed(None))]);
     assert!(reader.history().names().await.value.iter().eq(["a"]));

@@ -2,12 +2,12 @@
 //! credentials are requested again for each login.
 
 use crate::support::{
-    BOUND, Events, MAX_TTL, TTL, builder_for, connected, eventually, lists_failure, node_name,
-    open_cluster, pipes, plain_connection,
+    BOUND, Events, MAX_TTL, MINUTE, TTL, builder_for, connected, eventually, lists_failure,
+    node_name, open_cluster, pipes, plain_connection,
 };
 use quorlock::{Error, NodeErrorKind, Redlock};
-use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::{Cluster, scaled};
 use std::error::Error as _;
 use std::fmt::{Debug, Display, Write};
 use std::io;
@@ -25,7 +25,8 @@ async fn g8_no_message_debug_output_or_event_reveals_a_password_or_a_lock_value(
     let cluster = cluster_with_password().await;
     let mut output = Output::default();
     let events = Events::default();
-    let builder = builder_for(urls(&cluster, PASSWORD_IN_URL)).ttl(TTL).observer(events.clone());
+    let builder = builder_for(urls(&cluster, PASSWORD_IN_URL)).observer(events.clone());
+    let builder = builder.ttl(scaled(10 * TTL, TTL));
     output.debug(&builder);
     let redlock = builder.build().unwrap();
     output.debug(&redlock);
@@ -73,7 +74,8 @@ async fn g8_a_wrong_password_is_reported_without_being_revealed() {
         (cluster.urls(), NodeErrorKind::Misconfigured, "NOAUTH"),
     ] {
         let events = Events::default();
-        let redlock = Redlock::builder(urls).observer(events.clone()).build().unwrap();
+        let builder = Redlock::builder(urls).ttl(MINUTE).time_limit(BOUND);
+        let redlock = builder.observer(events.clone()).build().unwrap();
         let refused = redlock.try_lock("report").await.unwrap_err();
         let Error::NoQuorum { failures, .. } = &refused else { panic!("{refused:?}") };
         assert!(failures.len() >= 3, "{failures:?}");

@@ -10,8 +10,8 @@ use quorlock_testkit::{Backend, Cluster, Node, USER, skip};
 use crate::support::intermediaries::Forwarder;
 use crate::support::other_process::OtherProcess;
 use crate::support::{
-    MINUTE, assert_no_residue, builder_for, builder_via, cluster, connected, eventually, holders,
-    node_names, open_cluster, patient, plaintext_cluster,
+    BOUND, MINUTE, assert_no_residue, builder_for, builder_via, cluster, connected, eventually,
+    holders, node_names, open_cluster, patient, plaintext_cluster,
 };
 
 async fn query(node: &Node, command: &[&str]) -> String {
@@ -145,7 +145,8 @@ async fn spelling_a_node_differently_reports_both_spellings_and_the_fix() {
     };
     let urls =
         cluster.urls().into_iter().zip(&names).map(|(url, name)| with_integer_host(&url, name));
-    let refused = builder_for(urls).build().unwrap().try_lock("b").await.unwrap_err().to_string();
+    let elsewhere = builder_for(urls).ttl(MINUTE).time_limit(BOUND).build().unwrap();
+    let refused = elsewhere.try_lock("b").await.unwrap_err().to_string();
     for name in &names {
         assert!(refused.contains(name), "{refused}");
         assert!(refused.contains(&with_integer_host(name, name)), "{refused}");

@@ -4,7 +4,7 @@
 use crate::support::fake_node::{Behavior, FakeNode, PASSWORD, Scope, Verb};
 use crate::support::{
     BOUND, Events, MAX_TTL, MINUTE, MS, TTL, all_vote, builder_via, cluster, connected, eventually,
-    node_names, patient, pipes, plaintext_cluster, proxied, redlock,
+    node_names, patient, pipes, plaintext_cluster, proxied,
 };
 use quorlock::{Error, Event, LostReason, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::EmbeddedNode;
@@ -22,7 +22,7 @@ fn voting(nodes: &[(String, NodeStatus)]) -> Vec<bool> {
 #[tokio::test]
 async fn connect_reports_the_status_of_each_node_without_locking() {
     let cluster = cluster(5).await;
-    let redlock = redlock(&cluster);
+    let redlock = patient(&cluster).build().unwrap();
     assert!(!redlock.has_quorum(), "the handle has not connected yet");
     let nodes = redlock.connect().await.unwrap();
     assert_eq!(voting(&nodes), [true; 5], "{nodes:?}");

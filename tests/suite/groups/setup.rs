@@ -1,12 +1,19 @@
 //! Tests real groups with every kind of lock, minimal ACL permissions and TLS, and the errors for
 //! a wrong setup.
 
+use std::time::Duration;
+
 use quorlock::{JobOutcome, Redlock};
 use quorlock_testkit::group::{Certificates, Group, GroupBuilder, NAME, PREFIX};
-use quorlock_testkit::skip;
+use quorlock_testkit::{scaled, skip};
 
 use super::real::{SHORT_TTL, builder, ready, refusal, start};
 use crate::support::{BOUND, MS};
+
+/// Returns the TTL for a test whose calls do not all retry. A request has only a third of it.
+fn generous_ttl() -> Duration {
+    scaled(4 * SHORT_TTL, SHORT_TTL)
+}
 
 /// Takes every kind of lock with `one`, and checks that it excludes `other`. The names contain
 /// braces, which must not affect the slot of their keys.
@@ -54,9 +61,10 @@ async fn use_every_kind_of_lock(one: &Redlock, other: &Redlock) {
 
 async fn every_kind_of_lock_works(group: GroupBuilder) {
     let Some(group) = start(group.least_rights()).await else { return };
-    let one = ready(builder(group.url(), SHORT_TTL)).await;
+    let one = ready(builder(group.url(), generous_ttl())).await;
     // Clients of a group need not agree on the seeds.
-    let other = ready(builder(group.url_with_seeds(group.witnesses().last()), SHORT_TTL)).await;
+    let other =
+        ready(builder(group.url_with_seeds(group.witnesses().last()), generous_ttl())).await;
     use_every_kind_of_lock(&one, &other).await;
     for handle in [one, other] {
         handle.close(BOUND).await.unwrap();
@@ -86,7 +94,7 @@ async fn tls_is_verified(group: GroupBuilder) {
     let files =
         Certificates { authority: certificate.clone(), certificate: certificate.clone(), key };
     let Some(group) = start(group.tls(files).hostnames()).await else { return };
-    let builder = |url| builder(url, SHORT_TTL).tls_roots(&certificate);
+    let builder = |url| builder(url, generous_ttl()).tls_roots(&certificate);
 
     // The certificate is valid only for the host name, which the members announce.
     let url = group.url_with_seeds(group.witnesses().first()).replace("127.0.0.1", "localhost");

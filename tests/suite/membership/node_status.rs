@@ -16,8 +16,8 @@ use tokio::time::sleep;
 use crate::support::embedded::unused_node;
 use crate::support::intermediaries::Forwarder;
 use crate::support::{
-    Events, MAX_TTL, MINUTE, MS, TTL, builder_for, cluster, connected, eventually, node_name,
-    patient, pipes, plaintext_cluster,
+    BOUND, Events, MAX_TTL, MINUTE, MS, TTL, builder_for, cluster, connected, eventually,
+    node_name, patient, pipes, plaintext_cluster,
 };
 
 /// Returns the status of the last node.
@@ -245,7 +245,8 @@ async fn g1_a_client_with_conflicting_settings_gets_an_error_instead_of_a_lock()
     let cluster = cluster(3).await;
     let ours = patient(&cluster).build().unwrap();
     let _guard = ours.lock("a").await.unwrap();
-    let two = builder_for(cluster.urls().into_iter().take(2)).build().unwrap();
+    let two = builder_for(cluster.urls().into_iter().take(2));
+    let two = two.ttl(MINUTE).time_limit(BOUND).build().unwrap();
     let other_ttl = patient(&cluster).max_ttl(2 * MAX_TTL).build().unwrap();
     let renamed = patient(&cluster).node_names(["a", "b", "c"]).build().unwrap();
     for (case, redlock) in

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::embedded::{commands, handle, handle_with_retry};
 use crate::support::waiters::{FALLBACK_POLL, contended_lock, spawn_waiter};
-use crate::support::{BOUND, Events, MAX_TTL, MS, TTL, builder, cluster, eventually, pipes};
+use crate::support::{BOUND, Events, MAX_TTL, MS, TTL, cluster, eventually, patient, pipes};
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_sends_nothing_until_it_is_notified_and_then_acquires_immediately() {
@@ -233,7 +233,7 @@ async fn real_nodes_also_notify_waiters_of_a_release() {
     let events = Events::default();
     let never = Retry::between(60 * BOUND, 60 * BOUND);
     let [holder, other] = [0, 1].map(|_| {
-        let builder = builder(&cluster).observer(events.clone()).retry(never);
+        let builder = patient(&cluster).observer(events.clone()).retry(never);
         builder.build().expect("the settings should be valid")
     });
     let guard = holder.lock("r").await.unwrap();
