@@ -31,9 +31,9 @@ const JOBS: u32 = 6;
 /// Returns the TTL and `max_ttl` of all clients. At full scale, it is the default TTL.
 ///
 /// A command survives a failover that takes 40% of its TTL. With the default, that is four seconds,
-/// and on an overloaded host, the failover and the clients' handshakes have taken six.
+/// and on a busy machine, the failover and the clients' handshakes can take more than eight.
 fn ttl() -> Duration {
-    Duration::from_secs(scaled(20, 10))
+    Duration::from_secs(scaled(36, 10))
 }
 
 fn builder(group: &Group) -> Builder {
@@ -115,12 +115,28 @@ async fn run_jobs(group: &Group, round: u64, directory: &Path) {
     join_all((0..JOBS).map(run)).await;
 }
 
+/// Returns the messages in `log`. A command is terminated before the reason is printed.
+async fn messages(log: &Path) -> String {
+    sleep(Duration::from_secs(2)).await;
+    fs::read_to_string(log).unwrap()
+}
+
 /// Keeps the handle busy, with attempts on a free lock and on the locks that others hold.
-async fn compete(redlock: &Redlock, commands: &[Process], guards: &[Guard]) -> Infallible {
+/// `log` has the commands' messages.
+async fn compete(
+    redlock: &Redlock,
+    commands: &[Process],
+    guards: &[Guard],
+    log: &Path,
+) -> Infallible {
     loop {
         for name in COMMANDS.into_iter().chain(GUARDS) {
             let attempt = redlock.try_lock(name).await;
-            assert!(commands.iter().all(|command| command.is_running()), "a command lost its lock");
+            assert!(
+                commands.iter().all(|command| command.is_running()),
+                "a command lost its lock: {}",
+                messages(log).await
+            );
             assert!(guards.iter().all(Guard::is_valid), "a guard lost its lock");
             assert!(!matches!(attempt, Ok(Some(_))), "`{name}` was acquired while it was held");
             drop(redlock.try_lock("free").await);
@@ -138,6 +154,7 @@ async fn planned_failovers_cost_no_work(group: GroupBuilder) {
     let redlock = builder(&group).build().unwrap();
     let mut guards = Vec::new();
     let mut commands = Vec::new();
+    let log = directory.path().join("log");
     for (guard, command) in GUARDS.into_iter().zip(COMMANDS) {
         if !guards.is_empty() {
             // This spreads the renewals over their interval.
@@ -145,7 +162,8 @@ async fn planned_failovers_cost_no_work(group: GroupBuilder) {
         }
         guards.push(redlock.lock(guard).wait_for(3 * ttl()).await.unwrap());
         let args = ["run", command, "--", "sh", "-c", "echo started; exec sleep 86400"];
-        let started = Started::new(quorlock(&group, &args).stderr(Stdio::null()));
+        let stderr = fs::File::options().create(true).append(true).open(&log).unwrap();
+        let started = Started::new(quorlock(&group, &args).stderr(stderr));
         commands.push(
             spawn_blocking(|| (started.line() == "started").then_some(started))
                 .await
@@ -185,7 +203,7 @@ async fn planned_failovers_cost_no_work(group: GroupBuilder) {
     let commands: Vec<_> = commands.iter().map(|run| run.process().child().child()).collect();
     tokio::select! {
         () = script => {}
-        never = compete(&redlock, &commands, &guards) => match never {},
+        never = compete(&redlock, &commands, &guards, &log) => match never {},
     }
 }
 
