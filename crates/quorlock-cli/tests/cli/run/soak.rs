@@ -14,6 +14,8 @@ const COUNTS: [&str; 3] =
 /// The allowed growth of `used_memory` in bytes, regardless of the number of rounds. A round that
 /// leaks its tracking entries adds about 2,000 bytes.
 const NOISE: u64 = 8192;
+/// The size of a new connection's reply buffer on the server.
+const REPLY_BUFFER_BYTES: u64 = 16 << 10;
 /// The number of plain runs in a round.
 const PLAIN_RUNS: usize = 30;
 
@@ -49,13 +51,26 @@ fn used_memory(nodes: &Nodes) -> Vec<u64> {
     // On Redis 8, `used_memory` includes the Lua heap, which varies by more than 100 kB between
     // collections. This command resets that heap.
     nodes.query(&["SCRIPT", "FLUSH", "SYNC"]);
-    // This frees the latency histograms, which take 24 kB for each command that was ever used.
-    nodes.query(&["CONFIG", "RESETSTAT"]);
     // On a busy machine, ordinary commands are slow enough to be logged.
     nodes.query(&["SLOWLOG", "RESET"]);
-    let samples = (0..5).map(|_| nodes.info("used_memory"));
+    let samples = (0..5).map(|_| sample_memory(nodes));
     let lowest = |a: Vec<u64>, b: Vec<u64>| a.into_iter().zip(b).map(|(a, b)| a.min(b)).collect();
     samples.reduce(lowest).expect("there are samples")
+}
+
+/// Takes one reading of each node's memory usage.
+fn sample_memory(nodes: &Nodes) -> Vec<u64> {
+    // This frees the latency histograms, which take 24 kB for each command that was ever used.
+    nodes.query(&["CONFIG", "RESETSTAT"]);
+    let read = |info: redis::Value| {
+        let info: redis::InfoDict = redis::from_redis_value(info).unwrap();
+        let used: u64 = info.get("used_memory").unwrap();
+        // On a busy machine, the connection that sends `INFO` can be idle for long enough that the
+        // server shrinks its buffer. Such a low reading would make the later ones look like a leak.
+        let shrinks: u64 = info.get("reply_buffer_shrinks").unwrap_or(0);
+        if shrinks > 0 { used + REPLY_BUFFER_BYTES } else { used }
+    };
+    nodes.query(&["INFO"]).into_iter().map(read).collect()
 }
 
 /// Runs the CLI in every mode that reads or watches keys, on a lock name that is never used again.
