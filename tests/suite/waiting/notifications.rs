@@ -226,9 +226,10 @@ async fn a_key_that_changes_constantly_does_not_cause_constant_attempts() {
     drop(waiting.await.unwrap());
 }
 
-/// Runs on the suite's configured backend, with only the documented ACL permissions.
+/// Runs on the suite's configured backend, with only the documented ACL permissions. Only the tests
+/// in paused time can tell a notification from the fallback poll.
 #[tokio::test]
-async fn real_nodes_also_notify_waiters_of_a_release() {
+async fn a_waiter_on_real_nodes_gets_a_released_lock_without_its_retry_policy() {
     let cluster = cluster(3).await;
     let events = Events::default();
     let never = Retry::between(60 * BOUND, 60 * BOUND);
@@ -241,7 +242,7 @@ async fn real_nodes_also_notify_waiters_of_a_release() {
     let denied = |event: &Event| matches!(event, Event::Denied { .. });
     eventually("the waiter is denied", async || events.count(denied) > 0).await;
     guard.release().await.unwrap();
-    let (_, guard) = timeout(BOUND, waiting).await.expect("the waiter should be notified").unwrap();
+    let (_, guard) = timeout(BOUND, waiting).await.expect("the waiter should wake up").unwrap();
     guard.release().await.unwrap();
 }
 
