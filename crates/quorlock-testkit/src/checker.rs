@@ -30,6 +30,44 @@ use crate::history::History;
 ///
 /// # Examples
 ///
+/// Three clients compete for a lock on five nodes, two of which crash. A
+/// [`Recording`](crate::history::Recording) builds the history from their guards.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// use std::time::Duration;
+///
+/// use quorlock::Redlock;
+/// use quorlock_testkit::{Backend, Cluster, checker::Checker, history::Recording};
+///
+/// // Omit `backend` to use containers or server processes where they are available.
+/// let cluster = Cluster::builder(5).backend(Backend::Embedded).start().await?;
+/// cluster.bootstrap("", Duration::from_secs(60)).await?;
+///
+/// let recording = Recording::new();
+/// let compete = async |client: &str| {
+///     let redlock = Redlock::builder(cluster.urls()).build()?;
+///     for turn in 0..10 {
+///         let guard = redlock.lock("invoice:42").await?;
+///         let _guard = recording.record(client, "invoice:42", guard);
+///         if client == "a" && turn == 3 {
+///             cluster.node(0).crash().await?;
+///             cluster.node(1).crash().await?;
+///         }
+///         tokio::time::sleep(Duration::from_millis(5)).await;
+///     }
+///     Ok::<(), Box<dyn std::error::Error>>(())
+/// };
+/// tokio::try_join!(compete("a"), compete("b"), compete("c"))?;
+///
+/// Checker::new().assert_no_violations(&recording.history());
+/// # Ok(())
+/// # }
+/// ```
+///
+/// A history can also consist of events that you create yourself.
+///
 /// ```
 /// use std::time::Duration;
 /// use quorlock_testkit::{checker::Checker, history::{History, Recorder}};
@@ -102,6 +140,19 @@ impl Checker {
         found.extend(self.limits.iter().filter_map(|limit| limit.violation(&leases)));
         found.extend(self.residue.iter().cloned().map(Violation::Residue));
         found
+    }
+
+    /// Asserts that every guarantee held in `history`.
+    ///
+    /// # Panics
+    ///
+    /// Panics with a description of each violation. Also panics if the history is empty, because a
+    /// test that has recorded nothing has checked nothing.
+    #[track_caller]
+    pub fn assert_no_violations(&self, history: &History) {
+        assert!(!history.events().is_empty(), "the history is empty, so there is nothing to check");
+        let found: Vec<String> = self.check(history).iter().map(ToString::to_string).collect();
+        assert!(found.is_empty(), "the history has violations:\n  {}", found.join("\n  "));
     }
 }
 

@@ -1,10 +1,11 @@
 //! Records what clients did and when, as input for the [`checker`](crate::checker).
 //!
-//! Create a [`Recorder`] for each client, and collect its events in a [`History`]. A history can be
-//! saved and loaded as JSON lines.
-//!
-//! This module never reads a clock. The caller supplies every timestamp, and must take all of them
-//! from the same clock.
+//! A [`Recording`] builds a [`History`] from quorlock's guards. For any other kind of lock, create
+//! the events yourself with a [`Recorder`]. A history can be saved and loaded as JSON lines.
+
+mod guards;
+mod recording;
+mod tracker;
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Write};
@@ -12,6 +13,9 @@ use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+pub use self::guards::Recordable;
+pub use self::recording::{Recorded, Recording};
 
 /// All events of a run, in any order.
 #[derive(Clone, Debug, Default)]
@@ -291,6 +295,16 @@ impl Event {
 }
 
 /// Creates the events for one client and numbers its acquisitions.
+///
+/// This is the low-level interface. To record quorlock's guards, use a [`Recording`].
+///
+/// **Unrecorded renewals hide overlaps.** The checker ends a lease at the last deadline that you
+/// recorded, so record every renewal with [`extend`](Self::extend), including the automatic ones.
+/// Otherwise, the checker misses any overlap after the first TTL, and reports a loss that did not
+/// happen.
+///
+/// A recorder never reads a clock. You supply every timestamp, and must take all of them from the
+/// same clock.
 ///
 /// Methods that start an operation return an open event, which you complete with a method such as
 /// [`Event::granted`]. If the client might exit before the result is known, add the open event to

@@ -60,6 +60,11 @@ impl HostClock {
         }
     }
 
+    /// Returns a clock that reads zero at `instant`. Its times are not comparable across processes.
+    pub(crate) fn starting_at(instant: Instant) -> Self {
+        Self { instant, monotonic: Duration::ZERO }
+    }
+
     fn read() -> io::Result<(Duration, Self)> {
         let before = monotonic()?;
         let instant = Instant::now();

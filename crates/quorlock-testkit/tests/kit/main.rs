@@ -8,4 +8,5 @@ mod model;
 mod nodes;
 mod proxy;
 mod raw;
+mod recording;
 mod simulate;
