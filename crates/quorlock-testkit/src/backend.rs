@@ -8,6 +8,7 @@ use tokio::sync::OnceCell;
 use crate::container;
 use crate::error::Error;
 use crate::process;
+use crate::runtime;
 
 /// The way in which a cluster runs its nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, clap::ValueEnum)]
@@ -55,6 +56,7 @@ impl fmt::Display for Backend {
 /// Returns the image for the container backend. The result is cached.
 pub(crate) async fn image() -> Result<String, Error> {
     static IMAGE: OnceCell<Result<String, String>> = OnceCell::const_new();
+    runtime::require_real_time()?;
     let found = IMAGE.get_or_init(container::find_image).await.clone();
     found.map_err(|reason| Backend::Containers.unavailable(&reason))
 }
@@ -62,6 +64,6 @@ pub(crate) async fn image() -> Result<String, Error> {
 /// Returns the server executable for the process backend. The result is cached.
 pub(crate) async fn server() -> Result<PathBuf, Error> {
     static SERVER: OnceCell<Result<PathBuf, String>> = OnceCell::const_new();
-    let found = SERVER.get_or_init(async || process::find_server()).await.clone();
+    let found = SERVER.get_or_init(|| runtime::unblock(process::find_server)).await.clone();
     found.map_err(|reason| Backend::Processes.unavailable(&reason))
 }

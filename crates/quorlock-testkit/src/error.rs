@@ -22,6 +22,12 @@ pub enum Error {
         reason: String,
     },
 
+    /// Tokio's time is paused, but these nodes need real time. Use a
+    /// [`PipeNet`](crate::embedded::PipeNet) instead.
+    // The message is a field, because a test that returns an error prints its `Debug` form.
+    #[error("{0}")]
+    PausedTime(&'static str),
+
     /// The requested number of nodes is not between 1 and 16.
     #[error("invalid cluster size {0}: expected 1 to 16 nodes")]
     ClusterSize(usize),

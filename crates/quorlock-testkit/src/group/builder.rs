@@ -16,6 +16,7 @@ use super::{Certificates, Group, Member, Topology};
 use crate::access::{NEWER_RIGHTS, USER};
 use crate::backend::{self, Backend};
 use crate::error::Error;
+use crate::runtime;
 use crate::{container, open_files, selection, skip};
 
 const MAX_MEMBERS: usize = 100;
@@ -139,12 +140,14 @@ impl GroupBuilder {
     /// # Errors
     ///
     /// - [`Error::InvalidGroup`] if the settings contradict each other.
+    /// - [`Error::PausedTime`] if tokio's time is paused.
     /// - [`Error::BackendUnavailable`] if this machine cannot run the group, or if
     ///   `QUORLOCK_BACKEND` is `embedded`.
     /// - [`Error::NotReady`], [`Error::Engine`] or [`Error::Io`] if a member fails to start.
     /// - [`Error::Unsettled`] if the members do not find each other.
     pub async fn start(mut self) -> Result<Group, Error> {
         self.validate().map_err(Error::InvalidGroup)?;
+        runtime::require_real_time()?;
         let (machines, version) = self.find_machines().await?;
         if self.settings.topology == Topology::Cluster {
             self.settings.extra_lines.insert(0, cluster_bus_setting(&version).to_owned());
@@ -159,7 +162,10 @@ impl GroupBuilder {
         };
         let members = ports.into_iter().enumerate().map(member).collect::<Result<_, _>>()?;
         let group = Group { settings: self.settings, members, network };
-        group.assemble().await?;
+        if let Err(error) = group.assemble().await {
+            runtime::stop((group, machines)).await;
+            return Err(error);
+        }
         Ok(group)
     }
 
@@ -229,6 +235,7 @@ impl GroupBuilder {
         let image = backend::image().await?;
         let network = Arc::new(container::Network::create(self.size()).await?);
         if network.local_address.is_none() {
+            runtime::stop(network).await;
             return Err(self.backend.unavailable("a group cannot use published ports"));
         }
         let tls = self.settings.tls.iter().cloned();
@@ -236,8 +243,13 @@ impl GroupBuilder {
             tls.flat_map(|it| [it.authority, it.certificate, it.key]).collect();
         shared_files.sort();
         shared_files.dedup();
-        let version = network.server_version(&image).await?;
-        Ok((Machines::Containers { image, network, shared_files }, version))
+        match network.server_version(&image).await {
+            Ok(version) => Ok((Machines::Containers { image, network, shared_files }, version)),
+            Err(error) => {
+                runtime::stop(network).await;
+                Err(error)
+            }
+        }
     }
 
     fn network(&self, machines: &Machines) -> Network {

@@ -259,7 +259,7 @@ impl Member {
                 return Err(Error::NotReady {
                     node: self.description(),
                     problem,
-                    log: self.logs(),
+                    log: self.runner.fetch_log().await,
                 });
             }
             sleep(POLL_EVERY).await;

@@ -61,6 +61,10 @@ use crate::error::Error;
 
 /// A running Sentinel group or cluster. Dropping it stops its servers.
 ///
+/// Dropping blocks until the servers are gone, which can take seconds for containers. If the test
+/// still holds locks on other nodes, drop the group in
+/// [`spawn_blocking`](tokio::task::spawn_blocking).
+///
 /// If a group is dropped during a panic, the test kit saves the servers' logs and prints the path.
 #[derive(Debug)]
 pub struct Group {
