@@ -2,3 +2,4 @@
 
 mod nodes;
 mod processes;
+mod testing_page;

@@ -21,7 +21,7 @@ use crate::stats::{Figures, note};
 
 /// How long a call may wait for its permit and its lock. Only quorlock ever gives up by itself.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a call may keep its permit, as in the library guide.
+/// How long a call may keep its permit, as in `docs/services.md`.
 const MAX_PERMIT_TIME: Duration = Duration::from_millis(100);
 /// The backlog is gone when no more calls are unfinished than arrive in this time.
 const NORMAL_BACKLOG: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ pub(crate) struct Arrivals {
 }
 
 impl Arrivals {
-    /// Sets the limit that the library guide advises.
+    /// Sets the limit that `docs/services.md` advises.
     pub(crate) fn with_advised_limit(self) -> Self {
         Self { limit: Some(100), ..self }
     }

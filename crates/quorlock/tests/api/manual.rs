@@ -21,7 +21,9 @@ fn programs_that_need_servers_match_the_examples_that_ci_runs() {
         ("serve", include_str!("../../examples/service.rs")),
         ("start", include_str!("../../examples/nightly.rs")),
     ];
-    let programs = ["library.md", "jobs.md"].map(|page| blocks(page, "```rust,no_run\n")).concat();
+    let programs = ["library.md", "services.md", "jobs.md"]
+        .map(|page| blocks(page, "```rust,no_run\n"))
+        .concat();
     assert_eq!(programs.len(), examples.len(), "each `no_run` listing needs an example");
     for (program, (main, example)) in programs.into_iter().zip(examples) {
         let program = program.replace("async fn main()", &format!("async fn {main}()"));
