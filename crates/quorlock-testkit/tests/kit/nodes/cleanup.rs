@@ -15,6 +15,8 @@ use super::{TestResult, backends, responds};
 
 const HELPER: &str = "nodes::cleanup::helper_with_two_nodes";
 const ROLE: &str = "QUORLOCK_TESTKIT_HELPER";
+/// Names a file that the helper keeps creating for as long as its runtime is not blocked.
+pub(crate) const HEARTBEAT: &str = "QUORLOCK_TESTKIT_HEARTBEAT";
 pub(crate) const STARTED: &str = "helper has nodes at ";
 /// The reaper makes three passes, and shares the container engine with the other tests.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,6 +31,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[tokio::test]
 async fn helper_with_two_nodes() -> TestResult {
     let Ok(role) = std::env::var(ROLE) else { return Ok(()) };
+    if let Some(file) = std::env::var_os(HEARTBEAT) {
+        tokio::spawn(async move {
+            while std::fs::write(&file, "").is_ok() {
+                sleep(Duration::from_millis(20)).await;
+            }
+        });
+    }
     let cluster = Cluster::start(2).await.inspect_err(|error| eprintln!("{error}"))?;
     let nodes: Vec<_> = cluster.nodes().iter().map(|node| node.url()).collect();
     cluster.node(1).pause().await?;
