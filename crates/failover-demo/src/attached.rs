@@ -3,7 +3,11 @@
 //! The demo only reads from such a server, deletes its own keys, and briefly freezes the server
 //! with `CLIENT PAUSE`, which expires automatically. Servers on other hosts are never frozen.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::{
+    net::Ipv4Addr,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
 
 use quorlock::seam::connections;
 use redis::{
@@ -12,13 +16,15 @@ use redis::{
 
 use crate::{Error, Result};
 
-/// The timeout for each command.
+/// The timeout for each command, which starts when any pause of the node has ended.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node that the demo did not start.
 #[derive(Debug)]
 pub(crate) struct Attached {
     client: Client,
+    /// When the last pause that the demo requested ends.
+    paused_until: Mutex<Instant>,
 }
 
 impl Attached {
@@ -29,13 +35,26 @@ impl Attached {
         for (number, (server, login)) in connections.into_iter().enumerate() {
             let login = login.set_protocol(ProtocolVersion::RESP2);
             let client = Client::open(server.into_connection_info()?.set_redis_settings(login))?;
-            let node = Self { client };
+            let node = Self::new(client);
             node.wait_until_responsive()
                 .await
                 .map_err(|e| format!("node {number} is not responding: {e}"))?;
             nodes.push(node);
         }
         Ok(nodes)
+    }
+
+    /// Returns the host and port, or the path of the Unix socket.
+    pub(crate) fn address(&self) -> String {
+        self.client.get_connection_info().addr().to_string()
+    }
+
+    /// Returns the port, or `None` for a Unix socket.
+    pub(crate) fn port(&self) -> Option<u16> {
+        match self.client.get_connection_info().addr() {
+            ConnectionAddr::Tcp(_, port) | ConnectionAddr::TcpTls { port, .. } => Some(*port),
+            _ => None,
+        }
     }
 
     /// Returns the reason why this node must not be frozen, if there is one.
@@ -61,7 +80,16 @@ impl Attached {
     pub(crate) async fn freeze(&self, how_long: Duration) -> Result<()> {
         let mut pause = redis::cmd("CLIENT");
         pause.arg("PAUSE").arg(how_long.as_millis().to_string()).arg("ALL");
-        self.query(&pause).await
+        // Record the pause first, because it takes effect even if this future is dropped. The node
+        // starts it only after any earlier pause.
+        let start = Instant::now() + self.pause_left();
+        *self.paused_until() = start + how_long;
+        self.query(&pause).await.inspect_err(|_| *self.paused_until() = start)
+    }
+
+    /// Returns the time until the node replies again after a freeze.
+    pub(crate) fn pause_left(&self) -> Duration {
+        self.paused_until().saturating_duration_since(Instant::now())
     }
 
     /// Waits until the node replies, for example after a freeze.
@@ -74,9 +102,13 @@ impl Attached {
         self.query(redis::cmd("GET").arg(key)).await
     }
 
-    /// Deletes one of the demo's keys, and returns whether it existed.
-    pub(crate) async fn delete(&self, key: &str) -> Result<bool> {
-        self.query(redis::cmd("DEL").arg(key)).await
+    /// Deletes every key whose name contains `text`, and returns how many there were.
+    pub(crate) async fn delete_keys_containing(&self, text: &str) -> Result<usize> {
+        let keys: Vec<String> = self.query(redis::cmd("KEYS").arg(format!("*{text}*"))).await?;
+        if keys.is_empty() {
+            return Ok(0);
+        }
+        self.query(redis::cmd("DEL").arg(keys)).await
     }
 
     /// Returns the keys that start with `prefix`.
@@ -84,21 +116,30 @@ impl Attached {
         self.query(redis::cmd("KEYS").arg(format!("{prefix}*"))).await
     }
 
+    fn new(client: Client) -> Self {
+        Self { client, paused_until: Mutex::new(Instant::now()) }
+    }
+
+    fn paused_until(&self) -> MutexGuard<'_, Instant> {
+        self.paused_until.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     async fn query<T: redis::FromRedisValue>(&self, command: &redis::Cmd) -> Result<T> {
         let reply = async {
             let mut connection: MultiplexedConnection = self.connect().await?;
             Ok::<T, Error>(command.query_async(&mut connection).await?)
         };
-        tokio::time::timeout(REPLY_TIMEOUT, reply)
+        let limit = self.pause_left() + REPLY_TIMEOUT;
+        tokio::time::timeout(limit, reply)
             .await
-            .map_err(|_| format!("no reply within {REPLY_TIMEOUT:?}"))?
+            .map_err(|_| format!("no reply within {} s", limit.as_secs()))?
     }
 
     async fn connect(&self) -> Result<MultiplexedConnection> {
-        // The `redis` crate's default timeouts are shorter than a freeze.
+        // The `redis` crate's default timeouts are shorter than a freeze, and `query` has its own.
         let config = redis::AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(REPLY_TIMEOUT))
-            .set_response_timeout(Some(REPLY_TIMEOUT));
+            .set_connection_timeout(None)
+            .set_response_timeout(None);
         Ok(self.client.get_multiplexed_async_connection_with_config(&config).await?)
     }
 }
@@ -109,7 +150,7 @@ mod tests {
 
     fn why_not(url: &str) -> Option<String> {
         let client = Client::open(url).expect("the URL should be valid");
-        Attached { client }.reason_not_to_freeze()
+        Attached::new(client).reason_not_to_freeze()
     }
 
     #[test]

@@ -6,7 +6,7 @@ use quorlock::{NodeStatus, Redlock};
 use quorlock_testkit::{
     HostClock,
     checker::{Hold, Residue, Window, holds, longest_unavailability},
-    history::History,
+    history::{History, Recording},
 };
 use tokio::time::{Instant, sleep};
 
@@ -19,7 +19,7 @@ use crate::{
     nodes::{Fault, NodeAccess, Nodes, POLL_INTERVAL},
     options::{Compared, Options, TTL, is_svg},
     record::{Probe, Record},
-    screen::{Screen, shows_dashboard},
+    screen::Screen,
     workers::{Assignment, Pace, Workers},
 };
 
@@ -65,6 +65,8 @@ pub(crate) struct Demo {
     pub(crate) length: Duration,
     pub(crate) access: NodeAccess,
     redlock: Redlock,
+    /// Adds the guards of the steps' own clients to `record`.
+    recording: Recording,
     ledger: Ledger,
     residue: Vec<Residue>,
 }
@@ -84,14 +86,14 @@ pub(crate) struct Results {
 }
 
 impl Demo {
-    /// Starts or connects to the nodes, and then starts the workers, the latency probe and the
-    /// display.
-    pub(crate) async fn start(options: &Options) -> Result<Self> {
+    /// Connects to the nodes, and then starts the workers, the latency probe and the display.
+    pub(crate) async fn start(
+        nodes: Arc<Nodes>,
+        options: &Options,
+        clock: HostClock,
+    ) -> Result<Self> {
         let mut screen = Screen::new(options);
-        let clock = HostClock::new()?;
-        // Cutting a node off requires proxies, and is only possible from the live dashboard.
-        let nodes = Arc::new(Nodes::get(options, clock, shows_dashboard(options)).await?);
-        let access = nodes.access(format!("quorlock-demo:{:016x}:", rand::random::<u64>()));
+        let access = nodes.access();
         let redlock = access.handle("demo")?;
         nodes.bootstrap(&access, TTL).await?;
         redlock.connect().await?;
@@ -112,6 +114,9 @@ impl Demo {
         ledger.unlink();
         let probe = Probe::start(redlock.clone(), "probe".to_owned(), clock);
         screen.print_line(&format!("using {} nodes ({})", nodes.count(), nodes.backend()));
+        for line in nodes.addresses() {
+            screen.print_line(&format!("  {line}"));
+        }
         let controls = Controls::new(Arc::clone(&nodes), workers.processes());
         let compared = (options.compare == Some(Compared::Single)).then(Record::default);
         screen.watch(View {
@@ -125,20 +130,22 @@ impl Demo {
             clock,
             controls: controls.clone(),
         });
+        let sink = record.clone();
+        let recording = Recording::with_sink(clock, move |event| sink.push(event));
         let (length, residue) = (Duration::from_secs(options.seconds), Vec::new());
         #[rustfmt::skip]
-        let demo = Self { nodes, controls, clock, record, compared, probe, workers, screen, length, access, redlock, ledger, residue };
+        let demo = Self { nodes, controls, clock, record, compared, probe, workers, screen, length, access, redlock, recording, ledger, residue };
         Ok(demo)
     }
 
     /// Creates a client that shares the demo's handle. `name` must be unique.
-    pub(crate) fn client(&self, name: &str) -> Client<Record> {
+    pub(crate) fn client(&self, name: &str) -> Client {
         self.client_on(name, self.redlock.clone())
     }
 
     /// Creates a client that uses the given handle. `name` must be unique.
-    pub(crate) fn client_on(&self, name: &str, redlock: Redlock) -> Client<Record> {
-        Client::new(name, redlock, self.clock, self.record.clone())
+    pub(crate) fn client_on(&self, name: &str, redlock: Redlock) -> Client {
+        Client { name: name.to_owned(), redlock, recording: self.recording.clone() }
     }
 
     /// Returns the leases on the ledger so far, ordered by start time.
@@ -203,12 +210,21 @@ impl Demo {
     /// Everything that the demo started is shut down even if this returns an error.
     pub(crate) async fn finish(mut self) -> Result<Results> {
         self.screen.clear();
+        if let Some(left) = self.nodes.pause_left() {
+            eprintln!(
+                "failover-demo: waiting {:.0} s for CLIENT PAUSE to expire, because a frozen node \
+                 cannot be resumed early; the demo will then remove its keys",
+                left.as_secs_f64().ceil()
+            );
+        }
         self.controls.resume_workers();
-        self.nodes.heal().await?;
-        self.workers.stop().await?;
+        let healed = self.nodes.heal().await;
+        let stopped = self.workers.stop().await;
         self.probe.stop().await;
-        drop(self.redlock);
-        self.nodes.delete_membership_records(&self.access.prefix).await?;
+        // A release that stays pending does no harm, because the demo removes its keys anyway.
+        self.redlock.close(CLOSE_WITHIN).await.ok();
+        healed?;
+        stopped?;
         Ok(Results {
             backend: self.nodes.backend(),
             history: self.record.history(),

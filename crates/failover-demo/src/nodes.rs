@@ -6,7 +6,8 @@ use std::{
     time::Duration,
 };
 
-use quorlock::{Redlock, seam::MEMBERSHIP_KEY_PREFIX};
+use futures::future::join_all;
+use quorlock::Redlock;
 use quorlock_testkit::{Backend, Cluster, HostClock, proxy::Proxy};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -27,6 +28,8 @@ const NODES: usize = 5;
 pub(crate) struct Nodes {
     kind: Kind,
     conditions: Conditions,
+    /// The key prefix of this run, which no other user of the nodes has.
+    prefix: String,
 }
 
 #[derive(Debug)]
@@ -94,7 +97,8 @@ impl Nodes {
             let count = nodes.len();
             (Kind::Attached(options.nodes.clone(), nodes), count)
         };
-        Ok(Self { kind, conditions: Conditions::new(count, clock) })
+        let prefix = format!("quorlock-demo:{:016x}:", rand::random::<u64>());
+        Ok(Self { kind, conditions: Conditions::new(count, clock), prefix })
     }
 
     /// Returns the name of the backend.
@@ -105,13 +109,34 @@ impl Nodes {
         }
     }
 
-    /// Returns the connection settings for clients that use the key prefix `prefix`.
-    pub(crate) fn access(&self, prefix: String) -> NodeAccess {
+    /// Describes where each attached node is, because its owner may know it by another name.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        let describe =
+            |(index, node): (usize, &Attached)| format!("{} is {}", name(index), node.address());
+        self.attached().iter().enumerate().map(describe).collect()
+    }
+
+    /// Returns the TCP port of an attached node.
+    pub(crate) fn port(&self, index: usize) -> Option<u16> {
+        self.attached().get(index)?.port()
+    }
+
+    /// Returns the time until the last pause of an attached node ends, if any node is paused.
+    pub(crate) fn pause_left(&self) -> Option<Duration> {
+        self.attached().iter().map(Attached::pause_left).max().filter(|left| !left.is_zero())
+    }
+
+    /// Returns the connection settings for the demo's clients.
+    pub(crate) fn access(&self) -> NodeAccess {
         let urls = match &self.kind {
             Kind::Started(cluster) => cluster.urls(),
             Kind::Attached(texts, _) => texts.clone(),
         };
-        NodeAccess { urls, names: (0..self.count()).map(name).collect(), prefix }
+        NodeAccess {
+            urls,
+            names: (0..self.count()).map(name).collect(),
+            prefix: self.prefix.clone(),
+        }
     }
 
     /// Starts a separate proxy for each node, so that a single client can be disconnected. Fails
@@ -227,7 +252,10 @@ impl Nodes {
                 cluster.node(index).resume().await?;
                 cluster.node(index).restart().await?;
             }
-            Kind::Attached(_, nodes) => nodes[index].wait_until_responsive().await?,
+            Kind::Attached(_, nodes) => {
+                let replied = nodes[index].wait_until_responsive().await;
+                replied.map_err(|error| format!("{} is not responding: {error}", name(index)))?;
+            }
         }
         self.conditions.set(index, Condition::Up);
         Ok(())
@@ -255,19 +283,33 @@ impl Nodes {
         Ok(found)
     }
 
-    /// Deletes the demo's membership records from attached nodes, which outlive the demo. All
-    /// clients must have stopped.
-    pub(crate) async fn delete_membership_records(&self, prefix: &str) -> Result<()> {
-        if let Kind::Attached(_, nodes) = &self.kind {
-            let record = format!("{MEMBERSHIP_KEY_PREFIX}{prefix}");
-            for node in nodes {
-                // A connection that is still closing may write the record again.
-                while node.delete(&record).await? {
-                    sleep(POLL_INTERVAL).await;
+    /// Deletes all of the demo's keys from attached nodes, which outlive the demo. All clients must
+    /// have stopped.
+    pub(crate) async fn delete_own_keys(&self) -> Result<()> {
+        let delete = async |node: &Attached| -> Result<()> {
+            loop {
+                // A connection that is still closing may write a key again.
+                sleep(POLL_INTERVAL).await;
+                let deleted = node.delete_keys_containing(&self.prefix).await.map_err(|error| {
+                    let (prefix, address) = (&self.prefix, node.address());
+                    format!(
+                        "cannot delete the keys that contain `{prefix}` from {address}: {error}"
+                    )
+                })?;
+                if deleted == 0 {
+                    return Ok(());
                 }
             }
+        };
+        join_all(self.attached().iter().map(delete)).await.into_iter().collect()
+    }
+
+    /// Returns the attached nodes. There are none if the demo started its own.
+    fn attached(&self) -> &[Attached] {
+        match &self.kind {
+            Kind::Started(_) => &[],
+            Kind::Attached(_, nodes) => nodes,
         }
-        Ok(())
     }
 
     fn started(&self) -> Result<&Cluster> {

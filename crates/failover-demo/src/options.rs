@@ -30,7 +30,8 @@ pub(crate) struct Options {
     pub(crate) backend: BackendName,
 
     /// Use these existing servers instead of starting five. The demo never stops them, but briefly
-    /// freezes them with CLIENT PAUSE if they are all on this host
+    /// freezes them with CLIENT PAUSE if they are all on this host. Quitting waits for a freeze to
+    /// end, and removes the demo's keys
     #[arg(long, value_name = "URL,...")]
     pub(crate) nodes: Vec<String>,
 

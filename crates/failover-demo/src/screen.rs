@@ -11,7 +11,7 @@ use std::{
 
 use tokio::{
     sync::Notify,
-    task::JoinHandle,
+    task::{JoinHandle, spawn_blocking},
     time::{MissedTickBehavior, interval},
 };
 
@@ -130,9 +130,9 @@ async fn report(record: Record, conditions: Conditions) {
         ticks.tick().await;
         let conditions: Vec<String> = conditions.get().iter().map(ToString::to_string).collect();
         let (elapsed, held) = (started.elapsed().as_secs_f64(), record.acquisitions());
-        print(&format!(
-            "  {elapsed:>5.1} s  {held:>6} acquisitions  nodes: {}",
-            conditions.join(" ")
-        ));
+        let line =
+            format!("  {elapsed:>5.1} s  {held:>6} acquisitions  nodes: {}", conditions.join(" "));
+        // A stopped terminal or a full pipe must not block the threads that renew locks.
+        spawn_blocking(move || print(&line)).await.ok();
     }
 }

@@ -4,17 +4,17 @@
 
 use std::time::{Duration, Instant};
 
-use quorlock::NodeStatus;
+use quorlock::{Guard, NodeStatus};
 use quorlock_testkit::proxy::Proxy;
 use tokio::time::{sleep, timeout};
 
 use crate::{
     Result,
-    client::{Client, Held, Loss},
+    client::{Client, Refusal},
     demo::{Demo, LEDGER, Slot},
     nodes::{Condition, NodeAccess, POLL_INTERVAL},
     options::TTL,
-    record::{OTHERS, Record},
+    record::OTHERS,
 };
 
 /// The longest time for which the lock may be idle while a quorum is available. This allows one TTL
@@ -63,9 +63,9 @@ pub(crate) async fn kill_two(demo: &Demo, slot: Slot) -> Result<String> {
 /// Freezes enough nodes to lose the quorum. A holder must be notified in time, and a new
 /// acquisition must fail with a no-quorum error.
 pub(crate) async fn lose_majority(demo: &Demo, slot: Slot) -> Result<String> {
-    let mut holder = demo.client(&slot.name("client"));
-    let mut rival = demo.client(&slot.name("rival"));
-    let mut held = holder.lock("witness", ACQUIRED_WITHIN).await?;
+    let holder = demo.client(&slot.name("client"));
+    let rival = demo.client(&slot.name("rival"));
+    let held = holder.lock("witness", ACQUIRED_WITHIN).await?;
     let conditions = demo.nodes.conditions().get();
     let living: Vec<usize> =
         (0..conditions.len()).filter(|index| conditions[*index] == Condition::Up).collect();
@@ -74,7 +74,7 @@ pub(crate) async fn lose_majority(demo: &Demo, slot: Slot) -> Result<String> {
         demo.nodes.freeze(index, slot.length.max(LOST_WITHIN)).await?;
     }
     let since = demo.clock.now();
-    let (text, is_expected) = check_quorum_loss(&mut held, &mut rival).await;
+    let (text, is_expected) = check_quorum_loss(&holder, &held, &rival).await;
     // The release cannot succeed without a quorum, so it stays pending.
     held.release().await.ok();
     wait_out_slot(demo, slot).await;
@@ -131,7 +131,7 @@ pub(crate) async fn restart_two(demo: &Demo, slot: Slot) -> Result<String> {
     let (resource, all) = ("coveted", demo.nodes.count());
     let restarted = 0..all - demo.nodes.quorum();
     demo.wait_until_voting(all).await?;
-    let mut client = demo.client_on(&slot.name("rival"), demo.access.handle("rival")?);
+    let client = demo.client_on(&slot.name("rival"), demo.access.handle("rival")?);
     let mut rival = Rival::default();
     let slowest = hold_through(demo, slot, resource, async {
         // An acquisition returns as soon as it has a quorum, so the rival could otherwise reach the
@@ -151,7 +151,7 @@ pub(crate) async fn restart_two(demo: &Demo, slot: Slot) -> Result<String> {
         };
         tokio::select! {
             biased;
-            () = rival.retry_until_acquired(&mut client, resource) => Err("the rival also acquired the lock".into()),
+            () = rival.retry_until_acquired(&client, resource) => Err("the rival also acquired the lock".into()),
             restarted = restart_all => restarted,
         }
     });
@@ -169,9 +169,9 @@ pub(crate) async fn cut_off(demo: &Demo, slot: Slot) -> Result<String> {
     let proxies = demo.nodes.proxies().await?;
     let urls = proxies.iter().map(Proxy::url).collect();
     let redlock = NodeAccess { urls, ..demo.access.clone() }.handle(OTHERS)?;
-    let mut holder = demo.client_on(&slot.name("client"), redlock.clone());
-    let mut rival = demo.client_on(&slot.name("rival"), redlock.clone());
-    let mut held = holder.lock(LEDGER, ACQUIRED_WITHIN).await?;
+    let holder = demo.client_on(&slot.name("client"), redlock.clone());
+    let rival = demo.client_on(&slot.name("rival"), redlock.clone());
+    let held = holder.lock(LEDGER, ACQUIRED_WITHIN).await?;
     let majority = &proxies[..demo.nodes.quorum()];
     for proxy in majority {
         proxy.partition();
@@ -179,7 +179,7 @@ pub(crate) async fn cut_off(demo: &Demo, slot: Slot) -> Result<String> {
         // connections open, which exceeds a low limit on open files.
         proxy.refuse();
     }
-    let (text, is_expected) = check_quorum_loss(&mut held, &mut rival).await;
+    let (text, is_expected) = check_quorum_loss(&holder, &held, &rival).await;
     // The release reaches only a minority, and stays pending on the other nodes.
     held.release().await.ok();
     let available = demo.wait_until_acquired(AVAILABLE_WITHIN).await;
@@ -243,10 +243,7 @@ async fn check_progress(demo: &Demo, since: Duration) -> Result<String> {
 /// `held` must report the loss of its lock in time, and `rival` must fail in time with a no-quorum
 /// error when it requests a free lock. Returns a description of both results, and whether both were
 /// as expected.
-async fn check_quorum_loss(
-    held: &mut Held<'_, Record>,
-    rival: &mut Client<Record>,
-) -> (String, bool) {
+async fn check_quorum_loss(holder: &Client, held: &Guard, rival: &Client) -> (String, bool) {
     /// The wait timeout of the acquisition.
     const WAIT_FOR: Duration = Duration::from_secs(1);
     /// How far the acquisition may overrun its wait timeout. Its last round is bounded by the
@@ -258,20 +255,9 @@ async fn check_quorum_loss(
         (result, asked.elapsed())
     };
     let (lost, (result, took)) = tokio::join!(timeout(LOST_WITHIN, held.lost()), ask);
-    let (lost, in_time) = match lost {
-        Err(_) => (format!("the holder was not notified within {LOST_WITHIN:?}"), false),
-        Ok(Loss { at, lag, deadline, .. }) => match deadline.checked_sub(at) {
-            Some(early) => {
-                let early = early.as_millis();
-                (format!("the holder was notified {early} ms before its lock expired"), true)
-            }
-            None => {
-                let late = at.saturating_sub(deadline);
-                let text =
-                    format!("the holder was notified {late:?} late (host timer lag: {lag:?})");
-                (text, late <= lag)
-            }
-        },
+    let (lost, in_time) = match lost.ok().and_then(|_| holder.loss()) {
+        Some(loss) => (loss.to_string(), loss.is_in_time()),
+        None => (format!("the holder was not notified within {LOST_WITHIN:?}"), false),
     };
     let (why, failed) = match result {
         Ok(()) => ("it unexpectedly succeeded".to_owned(), false),
@@ -293,11 +279,11 @@ async fn hold_through<T>(
     resource: &str,
     restart: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let mut holder = demo.client(&slot.name("client"));
-    let mut held = holder.lock(resource, ACQUIRED_WITHIN).await?;
+    let holder = demo.client(&slot.name("client"));
+    let held = holder.lock(resource, ACQUIRED_WITHIN).await?;
     let restarted = tokio::select! {
         biased;
-        loss = held.lost() => Err(loss.to_string().into()),
+        reason = held.lost() => Err(format!("the lock was lost: {reason}").into()),
         restarted = restart => restarted,
     };
     let valid = held.is_valid();
@@ -359,14 +345,14 @@ struct Rival {
 
 impl Rival {
     /// Retries until the lock is acquired.
-    async fn retry_until_acquired(&mut self, client: &mut Client<Record>, resource: &str) {
+    async fn retry_until_acquired(&mut self, client: &Client, resource: &str) {
         /// The delay between attempts.
         const PAUSE: Duration = Duration::from_millis(1);
         loop {
             match client.try_lock(resource).await {
-                Ok(Some(_)) => return,
-                Ok(None) => self.denied += 1,
-                Err(_) => self.failed += 1,
+                Ok(_) => return,
+                Err(Refusal::Denied) => self.denied += 1,
+                Err(Refusal::Failed) => self.failed += 1,
             }
             let nodes = client.nodes();
             self.quarantined.resize(nodes.len(), 0);

@@ -8,9 +8,10 @@ use std::{
     time::Duration,
 };
 
+use quorlock::Guard;
 use quorlock_testkit::{
     HostClock,
-    history::{Event, Recorder},
+    history::{Event, Recorder, Recording},
     platform::apart,
 };
 use rand::RngExt;
@@ -25,7 +26,6 @@ use tokio::{
 
 use crate::{
     Result,
-    client::{Client, Held, Log},
     ledger::LedgerWriter,
     nodes::{NodeAccess, POLL_INTERVAL},
     record::Record,
@@ -200,17 +200,18 @@ pub(crate) async fn work() -> Result<()> {
     let Assignment { name, resource, ledger, access, pace } = serde_json::from_str(&line)?;
     let mut ended = end_of_input();
     let (redlock, clock) = (access.handle(&name)?, HostClock::new()?);
-    let mut client = Client::new(&name, redlock.clone(), clock, StdoutLog);
+    let recording = Recording::with_sink(clock, print_event);
     let mut ledger = LedgerWriter::new(&ledger, &name)?;
-    loop {
+    for attempt in 1.. {
+        let request = redlock.lock(&resource).wait_for(pace.wait_for);
         let taken = tokio::select! {
             biased;
             _ = ended.changed() => break,
-            taken = client.lock(&resource, pace.wait_for) => taken,
+            taken = recording.record_request(&name, &resource, request) => taken,
         };
-        if let Ok(mut held) = taken {
+        if let Ok(held) = taken {
             let length = Duration::from_millis(rand::rng().random_range(pace.hold_ms.clone()));
-            critical_section(&mut held, &mut ledger, &clock, length).await?;
+            critical_section(&held, attempt, &mut ledger, &clock, length).await?;
             // A failed release needs no handling. Its start is in the history, and the keys expire.
             held.release().await.ok();
         }
@@ -228,7 +229,8 @@ pub(crate) async fn work() -> Result<()> {
 
 /// Runs the critical section, which lasts for `length` or until the lock is lost.
 async fn critical_section(
-    held: &mut Held<'_, StdoutLog>,
+    held: &Guard,
+    attempt: u64,
     ledger: &mut LedgerWriter,
     clock: &HostClock,
     length: Duration,
@@ -236,7 +238,6 @@ async fn critical_section(
     if !held.is_valid() {
         return Ok(());
     }
-    let attempt = held.attempt();
     ledger.enter(attempt, clock.now())?;
     tokio::select! {
         biased;
@@ -246,17 +247,15 @@ async fn critical_section(
     Ok(ledger.exit(attempt, clock.now())?)
 }
 
-/// A log that prints one event per line to standard output.
-#[derive(Debug)]
-struct StdoutLog;
-
-impl Log for StdoutLog {
-    fn note(&mut self, event: Event) {
-        let line = event.to_line().expect("the host's uptime should be less than 584 years");
-        // A write fails if the demo has exited. Standard input is then closed too, which stops the
-        // worker.
-        writeln!(io::stdout(), "{line}").ok();
-    }
+/// Prints an event as one line on standard output.
+///
+/// The write is synchronous, so that the demo learns of a release even if this worker is paused or
+/// killed right after it.
+fn print_event(event: Event) {
+    let line = event.to_line().expect("the host's uptime should be less than 584 years");
+    // A write fails if the demo has exited. Standard input is then closed too, which stops the
+    // worker.
+    writeln!(io::stdout(), "{line}").ok();
 }
 
 /// Returns a receiver whose `changed` method completes when standard input is closed.

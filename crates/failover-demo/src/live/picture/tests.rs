@@ -26,6 +26,7 @@ fn snapshot() -> Snapshot {
     let dead = |node| Fault { node, condition: Condition::Dead, from: secs(97), until: None };
     let node = |(index, name)| Node {
         name,
+        port: None,
         condition: if index > 2 { Condition::Dead } else { Condition::Up },
         quarantine_left: None,
         key_owner: (index < 3).then(|| "worker-2".to_owned()),
@@ -92,6 +93,16 @@ fn everything_fits_on_small_and_large_terminals() {
         ] {
             assert!(text.contains(label), "{width}x{height} does not show {label:?}:\n{text}");
         }
+    }
+}
+
+#[test]
+fn an_attached_node_shows_its_port() {
+    let mut snapshot = snapshot();
+    snapshot.nodes[0].port = Some(17001);
+    for (width, height) in SIZES {
+        let text = lines(width, height, &snapshot).join("\n");
+        assert!(text.contains("node-0  :17001 up                 vote: worker-2"), "{text}");
     }
 }
 
