@@ -18,6 +18,9 @@ pub(crate) enum AcquireFailure {
         undo: Option<Broadcast>,
         /// The index of the first node that denied the lock.
         by: Option<usize>,
+        /// Whether a call that does not wait has to resolve a split vote before it may give up. This
+        /// is always so after a writer's round, and rarely after a reader's (`shared_read.rs`).
+        may_be_split: bool,
     },
     /// Too few nodes were able to vote.
     NoQuorum(Vec<NodeError>),
@@ -31,7 +34,8 @@ pub(crate) enum AcquireFailure {
 impl AcquireFailure {
     /// The initial state of a call that has not sent a request yet because other calls on its
     /// handle were already waiting.
-    pub(crate) const UNKNOWN_HOLDER: Self = Self::Denied { took: None, undo: None, by: None };
+    pub(crate) const UNKNOWN_HOLDER: Self =
+        Self::Denied { took: None, undo: None, by: None, may_be_split: false };
 
     pub(crate) fn is_denied(&self) -> bool {
         matches!(self, Self::Denied { .. })
