@@ -1,4 +1,4 @@
-//! Provides what the `fairness` and `progress` episodes share: their clients, nodes and margins.
+//! Provides what the `fairness`, `progress` and `races` episodes share: their clients, nodes and margins.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorlock::{Event, Observer, Redlock};
 use tokio::time::{Instant, sleep};
 
+use super::jitter::Jitter;
 use super::process::{PausedClock, Process, WallClock};
 use crate::embedded::{EmbeddedNode, PipeNet};
 use crate::proxy::wire::lock;
@@ -26,6 +27,23 @@ pub(super) fn start_nodes(count: usize, ttl: Duration) -> Vec<EmbeddedNode> {
     let nodes: Vec<_> = (0..count).map(|node| EmbeddedNode::pipe(format!("n{node}"))).collect();
     EmbeddedNode::bootstrap(&nodes, ttl);
     nodes
+}
+
+/// The settings of a client's handle and of its network.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Settings {
+    pub(super) ttl: Duration,
+    pub(super) max_ttl: Duration,
+    /// The request timeout.
+    pub(super) timeout: Duration,
+    pub(super) jitter: Jitter,
+}
+
+impl Settings {
+    /// Returns the settings of an episode in which all locks have this `ttl`.
+    pub(super) fn new(ttl: Duration, jitter: Jitter) -> Self {
+        Self { ttl, max_ttl: ttl, timeout: REQUEST_TIMEOUT, jitter }
+    }
 }
 
 /// A process with one handle and its own network.
@@ -49,26 +67,28 @@ impl Observer for Overloads {
 }
 
 impl Client {
-    /// Creates a client that has not connected yet. `round_trips` has its round-trip time to each
-    /// node.
+    /// Creates a client that has not connected yet. `round_trips` has its longest round-trip time to
+    /// each node.
     pub(super) fn new(
         nodes: &[EmbeddedNode],
         round_trips: &[Duration],
-        ttl: Duration,
+        settings: Settings,
         seed: u64,
     ) -> Self {
         let net = PipeNet::new(nodes.iter().cloned());
         for (node, round_trip) in nodes.iter().zip(round_trips) {
-            net.relay(&node.name()).slow(*round_trip / 2);
+            let relay = net.relay(&node.name());
+            relay.slow(*round_trip / 2);
+            settings.jitter.apply(&relay, &format!("{seed} to {}", node.name()));
         }
         let process = Process::new(WallClock::accurate());
         let overloads = Arc::<Overloads>::default();
         let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url))
             .connector(Arc::new(net.clone()))
             .spawner(Arc::new(process.clone()))
-            .ttl(ttl)
-            .max_ttl(ttl)
-            .time_limit(REQUEST_TIMEOUT)
+            .ttl(settings.ttl)
+            .max_ttl(settings.max_ttl)
+            .time_limit(settings.timeout)
             .observer(Arc::clone(&overloads))
             .seed(seed);
         let redlock = builder.build().expect("the episode's client settings are valid");

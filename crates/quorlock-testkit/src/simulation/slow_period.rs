@@ -1,13 +1,14 @@
 //! Checks that a held lock survives a long period in which every reply is late but arrives.
 //!
-//! Each node has its own round-trip time, between the request timeout and a third of the TTL. A
-//! minority may also be cut off, so that the slowest node decides each renewal.
+//! Each node has its own round-trip time, between the request timeout and the longest that the manual
+//! allows. A minority may also be cut off, so that the slowest node decides each renewal.
 
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
 use super::fault::Kind;
+use super::jitter::Jitter;
 use super::outage::PROPAGATION_TIME;
 use super::plan::Dice;
 use super::route::{Disturbance, Flow};
@@ -15,7 +16,7 @@ use super::worker::{Worker, request_timeout};
 use super::world::World;
 
 /// The time that a round trip can gain because timers are rounded up to a millisecond.
-const ROUNDING: Duration = Duration::from_millis(4);
+pub(super) const ROUNDING: Duration = Duration::from_millis(4);
 /// The longest time that a client needs to reconnect to a node that was cut off.
 const RECOVERY_TIME: Duration = Duration::from_secs(4);
 
@@ -53,7 +54,9 @@ impl Worker {
 
     fn slow_down(&self, world: &World, ttl: Duration, dice: &mut Dice) {
         let shortest = request_timeout(ttl);
-        let range = (ttl / 3).saturating_sub(shortest + ROUNDING);
+        // With jitter, a new connection can overtake a silent one, and delay the renewal.
+        let longest = if Jitter::of(&self.plan).is_on() { ttl / 10 } else { ttl / 3 };
+        let range = longest.saturating_sub(shortest + ROUNDING);
         let minority = (self.plan.nodes - 1) / 2;
         for (node, route) in world.routes[self.client].iter().enumerate() {
             if node < minority && dice.chance(0.3) {

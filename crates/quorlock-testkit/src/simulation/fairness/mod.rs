@@ -44,7 +44,7 @@ pub(super) async fn run(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
     if !dice.chance(SHARE) && !is_forced {
         return;
     }
-    let mut stage = Stage::new(plan.nodes, &mut dice);
+    let mut stage = Stage::new(plan, &mut dice);
     let calls = compete(&mut stage, &mut dice).await;
     let log = Log::new(&calls, stage.round_trip);
     let mut findings = Vec::from_iter(log.check_order(&mut outcome.census));
@@ -60,7 +60,7 @@ pub(super) async fn run_busy_handle(plan: &Plan, is_forced: bool, outcome: &mut 
     if !dice.chance(BUSY_HANDLE_SHARE) && !is_forced {
         return;
     }
-    let mut stage = Stage::new(plan.nodes, &mut dice);
+    let mut stage = Stage::new(plan, &mut dice);
     let round_trip = stage.round_trip;
     let busy = stage.add_client(&mut dice).await;
     let mut tasks = Vec::new();
@@ -86,7 +86,7 @@ pub(super) async fn run_overload(plan: &Plan, is_forced: bool, outcome: &mut Out
     if !dice.chance(OVERLOAD_SHARE) && !is_forced {
         return;
     }
-    let mut stage = Stage::new(plan.nodes, &mut dice);
+    let mut stage = Stage::new(plan, &mut dice);
     let mut tasks = Vec::new();
     let mut overloaded = Vec::new();
     for _ in 0..2 + dice.below(2) {

@@ -13,7 +13,9 @@ use tokio::time::{sleep, timeout};
 
 use super::events::Stage;
 use super::{PAUSE, RECOVERY, Report, TTL};
-use crate::embedded::PipeNet;
+use crate::embedded::{EmbeddedNode, PipeNet};
+use crate::proxy::Relay;
+use crate::simulation::jitter::Jitter;
 use crate::simulation::plan::Dice;
 use crate::simulation::process::{Process, WallClock};
 
@@ -38,6 +40,7 @@ impl<'a> Clients<'a> {
     pub(super) fn new(
         stage: &Stage,
         max_ttl: Duration,
+        jitter: Jitter,
         report: &'a Report,
         dice: &mut Dice,
     ) -> Self {
@@ -45,14 +48,23 @@ impl<'a> Clients<'a> {
         let mut handle = |query: &str| {
             let servers = || stage.sentinels.servers.iter().chain(&stage.independent);
             let net = PipeNet::new(servers().cloned());
-            servers().for_each(|server| net.relay(&server.name()).slow(dice.millis(0, 10)));
+            let to_sentinels = Relay::new();
+            let to_servers = servers().map(|server| net.relay(&server.name()));
+            for relay in to_servers.chain([to_sentinels.clone()]) {
+                relay.slow(dice.millis(0, 10));
+            }
+            let seed = dice.number();
+            jitter.apply(&to_sentinels, &format!("{seed} to the sentinels"));
+            for host in servers().map(EmbeddedNode::name) {
+                jitter.apply(&net.relay(&host), &format!("{seed} to {host}"));
+            }
             let builder = Redlock::builder(stage.urls().into_iter().map(|url| url + query))
-                .connector(stage.sentinels.connector(net, dice.millis(0, 20)))
+                .connector(stage.sentinels.connector(net, to_sentinels))
                 .spawner(Arc::new(process.clone()))
                 .clock(Arc::new(process.clone()))
                 .ttl(TTL)
                 .max_ttl(max_ttl)
-                .seed(dice.number());
+                .seed(seed);
             builder.build().expect("the episode's client settings are valid")
         };
         let strict = [(); 4].map(|()| handle(""));

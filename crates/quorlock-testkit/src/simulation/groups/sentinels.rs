@@ -4,6 +4,7 @@
 //! it switches to a new primary or is reset.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,10 +16,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::sleep;
 
 use crate::embedded::{EmbeddedNode, PipeNet, Protocol, Reply, words};
-use crate::proxy::wire::lock;
+use crate::proxy::Relay;
+use crate::proxy::wire::{Pipe, lock};
 
 /// The interval at which a sentinel reads `INFO` from each server.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The number of bytes that a connection to a sentinel buffers.
+const PIPE_CAPACITY: usize = 4 << 10;
 
 /// The sentinels and the servers that they monitor. Sentinel `i` has the ID `id{i}` and the host
 /// `s{i}`.
@@ -102,18 +107,13 @@ impl Sentinels {
         replicas.for_each(|server| self.poll(number, server));
     }
 
-    /// Returns the connector of a client whose round trip to each sentinel is `round_trip`.
-    pub(super) fn connector(&self, net: PipeNet, round_trip: Duration) -> Arc<dyn Connector> {
-        Arc::new(Network { sentinels: self.clone(), net, round_trip })
+    /// Returns the connector of a client that reaches all sentinels through `relay`.
+    pub(super) fn connector(&self, net: PipeNet, relay: Relay) -> Arc<dyn Connector> {
+        Arc::new(Network { sentinels: self.clone(), net, relay })
     }
 
     /// Answers the commands on one connection. A question is answered from the state at its start.
-    async fn serve(
-        self,
-        number: usize,
-        mut stream: DuplexStream,
-        delay: Duration,
-    ) -> io::Result<()> {
+    async fn serve(self, number: usize, mut stream: DuplexStream) -> io::Result<()> {
         let mut received = Vec::new();
         while stream.read_buf(&mut received).await? > 0 {
             let sentinel = self.with(number, |sentinel| sentinel.clone());
@@ -127,7 +127,7 @@ impl Sentinels {
                 let subcommand = command.get(1).map(Vec::as_slice).unwrap_or_default();
                 replies.extend(self.reply(number, &sentinel, subcommand).encode(Protocol::Resp2));
             }
-            sleep(delay + sentinel.delay).await;
+            sleep(sentinel.delay).await;
             stream.write_all(&replies).await?;
         }
         Ok(())
@@ -178,7 +178,7 @@ fn read_info(server: &EmbeddedNode) -> Option<Seen> {
 struct Network {
     sentinels: Sentinels,
     net: PipeNet,
-    round_trip: Duration,
+    relay: Relay,
 }
 
 impl Connector for Network {
@@ -195,10 +195,12 @@ impl Connector for Network {
         let result = if self.sentinels.with(number, |sentinel| sentinel.is_down) {
             Err(io::ErrorKind::ConnectionRefused.into())
         } else {
-            let (near, far) = tokio::io::duplex(4 << 10);
-            drop(tokio::spawn(self.sentinels.clone().serve(number, far, self.round_trip)));
-            Ok(Box::new(near) as Box<dyn Wire>)
+            let (client, relay_front) = tokio::io::duplex(PIPE_CAPACITY);
+            let (relay_back, sentinel) = tokio::io::duplex(PIPE_CAPACITY);
+            self.relay.join(Pipe(relay_front), ready(Ok(Pipe(relay_back))));
+            drop(tokio::spawn(self.sentinels.clone().serve(number, sentinel)));
+            Ok(Box::new(client) as Box<dyn Wire>)
         };
-        Box::pin(std::future::ready(result))
+        Box::pin(ready(result))
     }
 }

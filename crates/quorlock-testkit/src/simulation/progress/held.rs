@@ -14,8 +14,8 @@ const NOTICED_WITHIN: u32 = 8;
 
 pub(super) fn check(scenario: &Scenario, calls: &[Call]) -> Option<Finding> {
     // With these troubles, keys outlast their calls, so the log does not show when a lock is free.
-    use Trouble::{PartialPartition, SlowMinority, StaggeredDeaths};
-    if matches!(scenario.trouble, PartialPartition | SlowMinority | StaggeredDeaths) {
+    use Trouble::{PartialPartition, StaggeredDeaths};
+    if matches!(scenario.trouble, PartialPartition | StaggeredDeaths) {
         return None;
     }
     let call = calls.iter().find(|call| call.reported_held && !has_rival(scenario, calls, call))?;

@@ -25,6 +25,7 @@ use self::free_lock::FreeLockCheck;
 use self::scenario::Scenario;
 use self::stage::Stage;
 use self::workload::Workload;
+use super::jitter::Jitter;
 use super::outcome::{Finding, Outcome};
 use super::plan::{Dice, Plan};
 
@@ -46,7 +47,7 @@ pub(super) async fn run(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
     let mut dice = plan.dice("progress");
     if dice.chance(SHARE) || is_forced {
         let scenario = Scenario::draw(plan.nodes, Workload::draw, &mut dice);
-        run_episode(scenario, &mut dice, outcome).await;
+        run_episode(plan, scenario, &mut dice, outcome).await;
     }
 }
 
@@ -55,7 +56,7 @@ pub(super) async fn run_popular(plan: &Plan, is_forced: bool, outcome: &mut Outc
     let mut dice = plan.dice("popular name");
     if dice.chance(POPULAR_SHARE) || is_forced {
         let scenario = Scenario::draw(plan.nodes, Workload::draw_popular, &mut dice);
-        run_episode(scenario, &mut dice, outcome).await;
+        run_episode(plan, scenario, &mut dice, outcome).await;
     }
 }
 
@@ -64,7 +65,7 @@ pub(super) async fn run_busy_handle(plan: &Plan, is_forced: bool, outcome: &mut 
     let mut dice = plan.dice("busy handle");
     if dice.chance(BUSY_HANDLE_SHARE) || is_forced {
         let scenario = Scenario::draw(plan.nodes, |_| Workload::BusyHandle, &mut dice);
-        run_episode(scenario, &mut dice, outcome).await;
+        run_episode(plan, scenario, &mut dice, outcome).await;
     }
 }
 
@@ -72,7 +73,7 @@ pub(super) async fn run_busy_handle(plan: &Plan, is_forced: bool, outcome: &mut 
 pub(super) async fn run_light_use(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
     let mut dice = plan.dice("light use");
     if dice.chance(LIGHT_USE_SHARE) || is_forced {
-        run_episode(light_use::draw(plan.nodes, &mut dice), &mut dice, outcome).await;
+        run_episode(plan, light_use::draw(plan.nodes, &mut dice), &mut dice, outcome).await;
     }
 }
 
@@ -83,15 +84,15 @@ pub(super) async fn run_backlog(plan: &Plan, is_forced: bool, outcome: &mut Outc
         return;
     }
     let scenario = backlog::draw(plan.nodes, &mut dice);
-    let stage = Stage::start(&scenario, &mut dice).await;
+    let stage = Stage::start(&scenario, Jitter::of(plan), &mut dice).await;
     sleep(scenario.length).await;
     outcome.findings.extend(backlog::check(&scenario, &stage.calls()));
     outcome.findings.extend(stage.panics().map(|message| Finding::panic(&message)));
     *outcome.census.outcomes.entry("progress with a backlog").or_default() += 1;
 }
 
-async fn run_episode(scenario: Scenario, dice: &mut Dice, outcome: &mut Outcome) {
-    let mut stage = Stage::start(&scenario, dice).await;
+async fn run_episode(plan: &Plan, scenario: Scenario, dice: &mut Dice, outcome: &mut Outcome) {
+    let mut stage = Stage::start(&scenario, Jitter::of(plan), dice).await;
     let mut free_lock = FreeLockCheck::new(&scenario);
     let mut finding = None;
     while finding.is_none() && stage.now() < scenario.length && stage.calls().len() < MAX_CALLS {

@@ -18,7 +18,10 @@ use super::scenario::{Fault, LEFTOVER_TTL, Scenario, TTL, Trouble};
 use super::workload::{Style, Task};
 use crate::embedded::{EmbeddedNode, Reply};
 use crate::proxy::wire::lock;
-use crate::simulation::episode::{Client, direct_handovers, sleep_unless_zero, start_nodes};
+use crate::simulation::episode::{
+    Client, Settings, direct_handovers, sleep_unless_zero, start_nodes,
+};
+use crate::simulation::jitter::Jitter;
 use crate::simulation::plan::Dice;
 use crate::simulation::world::READ_LOCK_PREFIX;
 
@@ -48,13 +51,14 @@ pub(super) struct Stage<'a> {
 
 impl<'a> Stage<'a> {
     /// Connects the clients and spawns the tasks.
-    pub(super) async fn start(scenario: &'a Scenario, dice: &mut Dice) -> Self {
+    pub(super) async fn start(scenario: &'a Scenario, jitter: Jitter, dice: &mut Dice) -> Self {
         let nodes = start_nodes(scenario.nodes(), TTL);
         if let Trouble::MissingPermission(command) = scenario.trouble {
             nodes.iter().for_each(|node| forbid(node, command));
         }
+        let settings = Settings::new(TTL, jitter);
         let create =
-            |round_trips: &Vec<Duration>| Client::new(&nodes, round_trips, TTL, dice.number());
+            |round_trips: &Vec<Duration>| Client::new(&nodes, round_trips, settings, dice.number());
         let mut clients: Vec<Client> = scenario.round_trips.iter().map(create).collect();
         if !scenario.has_new_handles {
             clients = join_all(clients.into_iter().map(Client::connected)).await;
