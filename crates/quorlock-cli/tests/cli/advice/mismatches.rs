@@ -36,6 +36,18 @@ fn every_command_names_the_procedure_for_a_longer_list_once() {
 }
 
 #[test]
+fn a_corrected_list_of_nodes_leads_to_the_procedure_for_a_wrong_record() {
+    let Some(server) = Server::start("") else { return };
+    // An earlier client listed this server's replicas too.
+    server.run(&["SET", RECORD, &format!("1 a:b 1 3000 {},replica-1,replica-2", name(&server))]);
+    let message = on_one_line(&output(&server.url(), "run job -- true"));
+    assert!(message.contains("Correct a wrong membership record"), "{message}");
+    server.run(&["DEL", RECORD]);
+    let mut run = cli(&server.url(), &["run", "--wait", "30s", "job", "--", "true"]);
+    assert!(run.status().unwrap().success());
+}
+
+#[test]
 fn the_suggested_node_names_keep_each_server_under_its_own_name() {
     let [Some(a), Some(b), Some(c), Some(d)] = [""; 4].map(Server::start) else { return };
     output(&urls([&a, &b, &c]), "status");
