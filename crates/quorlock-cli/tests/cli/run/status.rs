@@ -125,6 +125,26 @@ fn status_spells_a_name_and_a_success_in_one_way() {
 }
 
 #[test]
+fn a_url_with_a_password_is_refused_as_a_name_and_not_quoted() {
+    let nodes = Nodes::shared();
+    let address = nodes.first_address();
+    for url in [
+        format!("redis://:hunter2@{address}"),
+        format!(" REDISS://app:hunter2@{address}/1\n"),
+        format!("redis://{address},redis://:hunter2@127.0.0.1:1"),
+        format!("redis+sentinel://{address}/main?sentinel_password=hunter2"),
+    ] {
+        for options in [&[][..], &["--json"], &["--watch"], &["--once", "1"], &["other"]] {
+            let output = nodes.quorlock(["status"]).args(options).arg(&url).output().unwrap();
+            let message = String::from_utf8_lossy(&output.stderr);
+            assert_eq!(output.status.code(), Some(125), "{url} {options:?}: {output:?}");
+            assert!(message.contains("--nodes") && !message.contains("hunter2"), "{message}");
+            assert!(output.stdout.is_empty(), "{output:?}");
+        }
+    }
+}
+
+#[test]
 fn a_url_in_place_of_a_name_is_pointed_out_only_on_a_terminal() {
     let nodes = Nodes::shared();
     let url = format!("redis://{}", nodes.first_address());
