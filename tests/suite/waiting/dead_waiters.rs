@@ -127,6 +127,32 @@ async fn g10_an_unpolled_call_behind_another_dead_waiter_does_not_add_to_the_del
     }
 }
 
+/// The live call reaches the nodes' queue only when the second call's entry in memory has expired.
+#[tokio::test(start_paused = true)]
+async fn g10_an_expiry_that_is_noticed_late_does_not_add_to_the_delay() {
+    let round_trip = 4 * MS;
+    for second_begins in (0..400).step_by(20).map(|ms| ms * MS) {
+        let (nodes, ..) = pipes(1);
+        let handles = clients(3, &nodes, round_trip).await;
+        let guard = handles[0].lock("r").await.unwrap();
+        let mut first = handles[1].lock("r").into_future();
+        assert!(timeout(5 * round_trip, &mut first).await.is_err());
+        let first_death = Instant::now();
+        let mut remote = handles[2].lock("r").into_future();
+        assert!(timeout(5 * round_trip, &mut remote).await.is_err());
+        drop(guard);
+        sleep(second_begins).await;
+        let mut second = handles[1].lock("r").into_future();
+        assert!(timeout(MS, &mut second).await.is_err());
+        let waiter = spawn_waiter(&handles[1]);
+        // This call refreshes its entry, but dies before the first call's entry expires.
+        assert!(timeout_at(first_death + 2_000 * MS, &mut remote).await.is_err());
+        let (acquired_at, _guard) = timeout(3 * LONGEST_DELAY, waiter).await.unwrap().unwrap();
+        let took = acquired_at - first_death;
+        assert!(took <= LONGEST_DELAY + 8 * round_trip, "{second_begins:?}: {took:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn g10_a_dead_writer_blocks_readers_only_once_although_other_writers_come_and_go() {
     let (nodes, net, _) = pipes(3);

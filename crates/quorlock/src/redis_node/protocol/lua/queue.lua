@@ -74,9 +74,11 @@ local old_first, old_writer = at(waiters, 0), at(writers, 0)
 -- which makes the client call again immediately.
 local MAX_REMOVALS = 100
 local expired = redis.call('ZRANGE', expiries, '-inf', string.format('%.0f', now), 'BYSCORE', 'LIMIT', 0, MAX_REMOVALS)
-local has_first_expired = false
+local first_expired_at
 for _, value in ipairs(expired) do
-  has_first_expired = has_first_expired or value == old_first
+  if value == old_first then
+    first_expired_at = tonumber(redis.call('ZSCORE', expiries, value))
+  end
 end
 if #expired > 0 then
   remove(unpack(expired))
@@ -105,8 +107,11 @@ if not first or (ttl == 0 and entry == old_first) or (is_reporting and report ==
   order = false
 elseif is_reporting and report == 'readers' then
   order = 'readers'
-elseif has_first_expired or (is_reporting and report == 'unclear') then
-  order = tonumber(old_order) and old_order or string.format('%.0f', now + GRACE)
+elseif first_expired_at or (is_reporting and report == 'unclear') then
+  -- Count from the expiry, because a call that was waiting behind its handle's dead calls notices it
+  -- up to `STALL_GRACE` (`local_queue/queue.rs`) late. The first waiter always gets some time to reply.
+  local doubted_since = math.max(first_expired_at or now, now - GRACE / 2)
+  order = tonumber(old_order) and old_order or string.format('%.0f', doubted_since + GRACE)
 end
 if (tonumber(order) or 0) > now + GRACE then
   -- The clock was set back.
