@@ -133,6 +133,10 @@ fn a_url_with_a_password_is_refused_as_a_name_and_not_quoted() {
         format!(" REDISS://app:hunter2@{address}/1\n"),
         format!("redis://{address},redis://:hunter2@127.0.0.1:1"),
         format!("redis+sentinel://{address}/main?sentinel_password=hunter2"),
+        // These URLs are invalid.
+        format!("redis://:hunter2/x@{address}"),
+        format!("\"Valkey://:hunter2@{address}\""),
+        format!("redis://{address}?password=hunter2&unknown=1"),
     ] {
         for options in [&[][..], &["--json"], &["--watch"], &["--once", "1"], &["other"]] {
             let output = nodes.quorlock(["status"]).args(options).arg(&url).output().unwrap();
@@ -141,6 +145,15 @@ fn a_url_with_a_password_is_refused_as_a_name_and_not_quoted() {
             assert!(message.contains("--nodes") && !message.contains("hunter2"), "{message}");
             assert!(output.stdout.is_empty(), "{output:?}");
         }
+    }
+}
+
+#[test]
+fn other_urls_with_a_username_are_valid_names() {
+    let nodes = Nodes::shared();
+    for name in ["ssh://git@example.com/redis.git", "redis://app@example.com"] {
+        let output = nodes.quorlock(["status", name]).output().unwrap();
+        assert!(output.status.success(), "{name}: {output:?}");
     }
 }
 
