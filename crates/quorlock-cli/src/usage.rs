@@ -106,9 +106,9 @@ fn is_about_separator(error: &clap::Error) -> bool {
     }
 }
 
-/// Returns whether `text` quotes a URL that may contain credentials.
-pub(crate) fn quotes_login(text: &str) -> bool {
-    text.split_once("://").is_some_and(|(_, rest)| {
+/// Returns whether a usage error quotes a URL that may contain credentials.
+fn quotes_login(message: &str) -> bool {
+    message.split_once("://").is_some_and(|(_, rest)| {
         rest.contains('@') || rest.to_ascii_lowercase().contains("password=")
     })
 }

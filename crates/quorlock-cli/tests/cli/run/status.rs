@@ -137,6 +137,7 @@ fn a_url_with_a_password_is_refused_as_a_name_and_not_quoted() {
         format!("redis://:hunter2/x@{address}"),
         format!("\"Valkey://:hunter2@{address}\""),
         format!("redis://{address}?password=hunter2&unknown=1"),
+        "unix:/no/such.sock?pass=hunter2&unknown=1".to_owned(),
     ] {
         for options in [&[][..], &["--json"], &["--watch"], &["--once", "1"], &["other"]] {
             let output = nodes.quorlock(["status"]).args(options).arg(&url).output().unwrap();
@@ -151,7 +152,13 @@ fn a_url_with_a_password_is_refused_as_a_name_and_not_quoted() {
 #[test]
 fn other_urls_with_a_username_are_valid_names() {
     let nodes = Nodes::shared();
-    for name in ["ssh://git@example.com/redis.git", "redis://app@example.com"] {
+    for name in [
+        "ssh://git@example.com/redis.git",
+        "redis://app@example.com",
+        "redis://app@example.com:6379/queue",
+        "redis-backup:sftp://backup@example.com/dumps",
+        "redistribute://a:b@example.com",
+    ] {
         let output = nodes.quorlock(["status", name]).output().unwrap();
         assert!(output.status.success(), "{name}: {output:?}");
     }
