@@ -143,7 +143,8 @@ fn a_url_with_a_password_is_refused_as_a_name_and_not_quoted() {
             let output = nodes.quorlock(["status"]).args(options).arg(&url).output().unwrap();
             let message = String::from_utf8_lossy(&output.stderr);
             assert_eq!(output.status.code(), Some(125), "{url} {options:?}: {output:?}");
-            assert!(message.contains("--nodes") && !message.contains("hunter2"), "{message}");
+            assert!(message.contains("QUORLOCK_NODES"), "{message}");
+            assert!(!message.contains("hunter2"), "{message}");
             assert!(output.stdout.is_empty(), "{output:?}");
         }
     }
