@@ -177,10 +177,7 @@ impl Worker {
         let begun: Vec<Event> =
             op.resources.iter().map(|resource| recorder.acquire(resource, inv)).collect();
         begun.iter().for_each(|event| self.record.push(event.clone()));
-        // A second round reaches nodes that were still connecting during the first one.
-        let bound = self.connecting() + request_timeout(op.ttl) * 2;
-        let resumed =
-            self.call("resume", bound, op.cancel, self.redlock.resume_lease(&lease)).await;
+        let resumed = self.resume(op, &lease).await;
         let ret = self.record.now();
         self.counters.count_outcome(match &resumed {
             None => "resume canceled",

@@ -60,10 +60,10 @@ fn the_report_counts_every_exemption() {
 
 #[test]
 fn seeds_that_once_raised_a_false_alarm_pass() {
-    let output = simulate("--seeds 13518..13519");
-    assert!(output.status.success(), "{}", stdout(&output));
-    let output = simulate("--seeds 16419..16420");
-    assert!(output.status.success(), "{}", stdout(&output));
+    for seed in [3635, 13518, 16419] {
+        let output = simulate(&format!("--seeds {seed}..{}", seed + 1));
+        assert!(output.status.success(), "{}", stdout(&output));
+    }
 }
 
 #[test]
