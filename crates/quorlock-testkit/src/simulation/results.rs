@@ -1,15 +1,26 @@
 //! Checks the result of each library call against the documented behavior, using only what the
 //! caller can observe.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use quorlock::seam::has_revealed_loss;
-use quorlock::{Error, ReadGuard, ReleaseReport};
+use quorlock::{Error, NodeRelease, ReadGuard, ReleaseReport};
 
 use super::exemption::Exemption;
 use super::operation_plan::{Acquired, Call, OperationPlan, validity};
 use super::outcome::Finding;
 use super::worker::{HeldLock, MS, Worker};
+
+/// Returns whether each node that had another client's key was either `wiped`, or could be in the
+/// minority that never granted the lock.
+fn is_explained_by_data_loss(report: &ReleaseReport, wiped: &BTreeSet<usize>) -> bool {
+    let is_unexplained = |(node, (_, release)): &(usize, (&str, &NodeRelease))| {
+        matches!(release, NodeRelease::HeldByAnother) && !wiped.contains(node)
+    };
+    let largest_minority = report.nodes().len().saturating_sub(1) / 2;
+    report.nodes().enumerate().filter(is_unexplained).count() <= largest_minority
+}
 
 /// Returns the exemption that allows a call to fail with `error` while it has time `left` to wait.
 fn reason_to_give_up(error: &Error, left: Duration) -> Option<Exemption> {
@@ -105,6 +116,7 @@ impl Worker {
     pub(super) fn check_release(
         &self,
         was_valid: bool,
+        requested_at: Duration,
         result: Option<&Result<ReleaseReport, Error>>,
     ) {
         match result {
@@ -119,8 +131,12 @@ impl Worker {
                 );
             }
             Some(Ok(report)) if has_revealed_loss(report) => {
-                // Only a fault beyond the assumptions can give a valid lock to another client.
                 let at = self.record.now();
+                let wiped = self.record.nodes_that_lost_data(requested_at..=at);
+                if is_explained_by_data_loss(report, &wiped) {
+                    return self.counters.count_exemption(Exemption::KeyOfFailedAttempt);
+                }
+                // Only a fault beyond the assumptions can give a valid lock to another client.
                 let text = format!("{} at {at:?}: release reported a loss: {report}", self.name);
                 let finding = Finding::new("release reported a loss", text).at(at);
                 self.record.add_finding(Finding { is_exclusion: true, ..finding });
