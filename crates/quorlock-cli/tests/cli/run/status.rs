@@ -135,6 +135,7 @@ fn a_url_with_a_password_is_refused_as_a_name_and_not_quoted() {
         format!("redis+sentinel://{address}/main?sentinel_password=hunter2"),
         // These URLs are invalid.
         format!("redis://:hunter2/x@{address}"),
+        format!("tcp://:hunter2/x@{address}"),
         format!("\"Valkey://:hunter2@{address}\""),
         format!("redis://{address}?password=hunter2&unknown=1"),
         "unix:/no/such.sock?pass=hunter2&unknown=1".to_owned(),
@@ -143,7 +144,10 @@ fn a_url_with_a_password_is_refused_as_a_name_and_not_quoted() {
             let output = nodes.quorlock(["status"]).args(options).arg(&url).output().unwrap();
             let message = String::from_utf8_lossy(&output.stderr);
             assert_eq!(output.status.code(), Some(125), "{url} {options:?}: {output:?}");
-            assert!(message.contains("QUORLOCK_NODES"), "{message}");
+            assert!(
+                message.contains("QUORLOCK_NODES") && !message.contains("--nodes"),
+                "{message}"
+            );
             assert!(!message.contains("hunter2"), "{message}");
             assert!(output.stdout.is_empty(), "{output:?}");
         }
