@@ -17,6 +17,7 @@ use redis::{ConnectionAddr, RedisConnectionInfo};
 pub(crate) use self::client::{RedisClient, addresses_from_clients};
 use self::group::{GroupAddress, GroupKind};
 use self::host::{is_loopback, is_same_host, is_zero_width};
+pub use self::url::is_scheme;
 use crate::error::invalid_input::{InvalidInput, MAX_NODES};
 
 /// A message that explains what is wrong with a URL and how to fix it.

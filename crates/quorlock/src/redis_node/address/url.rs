@@ -141,6 +141,12 @@ impl Scheme {
     }
 }
 
+/// Returns whether the lowercase `word` is the scheme of a single node's URL.
+#[must_use]
+pub fn is_scheme(word: &str) -> bool {
+    Scheme::parse(word).is_some()
+}
+
 /// Parses the URL of a single node. The caller must have trimmed the surrounding whitespace.
 pub(crate) fn read(text: &str) -> Result<Address, Reason> {
     let (word, rest) = text.split_once(':').unwrap_or((text, ""));
@@ -200,7 +206,7 @@ fn bad_scheme(word: &str, text: &str) -> Reason {
             "unsupported scheme; use `rediss://` for TLS"
         }
         "file" | "valkey-socket" => SOCKET,
-        _ if has_scheme && Scheme::parse(bare).is_some() => LEADING_SYMBOL,
+        _ if has_scheme && is_scheme(bare) => LEADING_SYMBOL,
         _ if word.starts_with(['$', '{', '<', '%']) => "it is an unexpanded placeholder",
         _ if word.contains('=') => "a variable name precedes the scheme; remove it",
         _ if word.starts_with('/') && !word.starts_with("//") => SOCKET,
