@@ -11,7 +11,7 @@ use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, PipeNet};
 use quorlock_testkit::scaled;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::support::embedded::{clients, handle, handle_with_retry};
+use crate::support::embedded::{client, clients, handle, handle_with_retry};
 use crate::support::waiters::{queue_entries, queue_keys, spawn_waiter};
 use crate::support::{MS, pipes};
 
@@ -151,6 +151,27 @@ async fn g10_an_expiry_that_is_noticed_late_does_not_add_to_the_delay() {
         let took = acquired_at - first_death;
         assert!(took <= LONGEST_DELAY + 8 * round_trip, "{second_begins:?}: {took:?}");
     }
+}
+
+/// The jump of the clock has the same effect as a pause of the server: the dead waiter's entry has
+/// expired long before any client notices.
+#[tokio::test(start_paused = true)]
+async fn g10_the_next_waiter_keeps_its_turn_however_late_an_expiry_is_noticed() {
+    let (nodes, net, _) = pipes(1);
+    let (distant, _) = client(&nodes, 40 * MS).await;
+    let (nearby, _) = client(&nodes, 2 * MS).await;
+    let guard = handle(&nodes, &net).lock("r").await.unwrap();
+    let _dead = abandon_calls([handle(&nodes, &net)].into_iter()).await;
+    let next = spawn_waiter(&distant);
+    sleep(300 * MS).await;
+    let last = spawn_waiter(&nearby);
+    sleep(100 * MS).await;
+    drop(guard);
+    // Both waiters are about to check whether the entry has expired. The nearby one finds out first.
+    sleep(2_080 * MS).await;
+    nodes[0].jump_clock(1_000 * MS, ClockJump::Forward);
+    assert!(timeout(LONGEST_DELAY, next).await.is_ok(), "the later waiter has the lock");
+    last.abort();
 }
 
 #[tokio::test(start_paused = true)]
