@@ -241,6 +241,10 @@ impl Nemesis {
         let held = !keys.is_empty();
         self.world.wipe(node);
         self.record.record_data_loss(node, keys);
+        if !held {
+            // This does not count as an injected fault, but it still starts a quarantine.
+            self.record.note(format!("{} of n{node}, which had no locks", Kind::Flush));
+        }
         held
     }
 
