@@ -136,6 +136,8 @@ fn a_url_with_a_password_is_refused_as_a_name_and_not_quoted() {
         // These URLs are invalid.
         format!("redis://:hunter2/x@{address}"),
         format!("tcp://:hunter2/x@{address}"),
+        format!("sentinel://:hunter2@{address}/0"),
+        format!("QUORLOCK_NODES=redis://:hunter2@{address}"),
         format!("\"Valkey://:hunter2@{address}\""),
         format!("redis://{address}?password=hunter2&unknown=1"),
         "unix:/no/such.sock?pass=hunter2&unknown=1".to_owned(),

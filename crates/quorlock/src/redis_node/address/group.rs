@@ -10,8 +10,8 @@ use crate::redis_node::address::host::{
     DEFAULT_PORT, host_and_port, host_and_port_or, is_same_host,
 };
 use crate::redis_node::address::url::{
-    CLUSTER_FORM, GroupParameters, INSECURE, NEEDS_TLS_FEATURE, Parameters, Parts, SENTINEL_FORM,
-    check_single, database, read_parts, set, split_parts,
+    CELERY_SCHEME, CLUSTER_FORM, GroupParameters, INSECURE, NEEDS_TLS_FEATURE, Parameters, Parts,
+    SENTINEL_FORM, check_single, database, read_parts, set, split_parts,
 };
 use crate::redis_node::address::{Address, Reason, Server};
 
@@ -163,7 +163,7 @@ impl GroupAddress {
 pub(crate) fn read(text: &str) -> Option<Result<Address, Reason>> {
     let (scheme, rest) = text.split_once(':')?;
     let scheme = scheme.to_ascii_lowercase();
-    if scheme == "sentinel" {
+    if scheme == CELERY_SCHEME {
         return Some(merge_celery_urls(rest).and_then(|rest| read_group(&rest, false, &CELERY)));
     }
     let (transport, system) = scheme.split_once(['+', '-'])?;

@@ -22,6 +22,8 @@ pub(crate) const NEEDS_INSECURE_FEATURE: &str = "turning off certificate verific
     certificate, set `tls_roots` instead";
 /// The fragment with which a redis-rs URL turns off certificate verification.
 pub(crate) const INSECURE: &str = "insecure";
+/// The scheme with which Celery names a Sentinel group.
+pub(crate) const CELERY_SCHEME: &str = "sentinel";
 pub(crate) const SENTINEL_FORM: &str =
     "redis+sentinel://[USER:PASSWORD@]HOST[:PORT][,HOST...]/GROUP[/DB]";
 pub(crate) const CLUSTER_FORM: &str = "redis+cluster://[USER:PASSWORD@]HOST[:PORT][,HOST...]";
@@ -141,10 +143,10 @@ impl Scheme {
     }
 }
 
-/// Returns whether the lowercase `word` is the scheme of a single node's URL.
+/// Returns whether the lowercase `word` is a scheme that a node's URL can have on its own.
 #[must_use]
 pub fn is_scheme(word: &str) -> bool {
-    Scheme::parse(word).is_some()
+    Scheme::parse(word).is_some() || word == CELERY_SCHEME
 }
 
 /// Parses the URL of a single node. The caller must have trimmed the surrounding whitespace.
@@ -206,7 +208,7 @@ fn bad_scheme(word: &str, text: &str) -> Reason {
             "unsupported scheme; use `rediss://` for TLS"
         }
         "file" | "valkey-socket" => SOCKET,
-        _ if has_scheme && is_scheme(bare) => LEADING_SYMBOL,
+        _ if has_scheme && Scheme::parse(bare).is_some() => LEADING_SYMBOL,
         _ if word.starts_with(['$', '{', '<', '%']) => "it is an unexpanded placeholder",
         _ if word.contains('=') => "a variable name precedes the scheme; remove it",
         _ if word.starts_with('/') && !word.starts_with("//") => SOCKET,
