@@ -12,14 +12,16 @@ use super::operation_plan::{Acquired, Call, OperationPlan, validity};
 use super::outcome::Finding;
 use super::worker::{HeldLock, MS, Worker};
 
-/// Returns whether each node that had another client's key was either `wiped`, or could be in the
-/// minority that never granted the lock.
+/// Returns whether a quorum had another client's key, but only with the nodes that were `wiped`.
 fn is_explained_by_data_loss(report: &ReleaseReport, wiped: &BTreeSet<usize>) -> bool {
-    let is_unexplained = |(node, (_, release)): &(usize, (&str, &NodeRelease))| {
-        matches!(release, NodeRelease::HeldByAnother) && !wiped.contains(node)
-    };
-    let largest_minority = report.nodes().len().saturating_sub(1) / 2;
-    report.nodes().enumerate().filter(is_unexplained).count() <= largest_minority
+    let mut taken = BTreeSet::new();
+    for (node, (_, release)) in report.nodes().enumerate() {
+        if matches!(release, NodeRelease::HeldByAnother) {
+            taken.insert(node);
+        }
+    }
+    let quorum = report.nodes().len() / 2 + 1;
+    taken.len() >= quorum && taken.difference(wiped).count() < quorum
 }
 
 /// Returns the exemption that allows a call to fail with `error` while it has time `left` to wait.
