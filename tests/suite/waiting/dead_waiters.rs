@@ -170,7 +170,8 @@ async fn g10_the_next_waiter_keeps_its_turn_however_late_an_expiry_is_noticed() 
     // Both waiters are about to check whether the entry has expired. The nearby one finds out first.
     sleep(2_080 * MS).await;
     nodes[0].jump_clock(1_000 * MS, ClockJump::Forward);
-    assert!(timeout(LONGEST_DELAY, next).await.is_ok(), "the later waiter has the lock");
+    let joined = timeout(LONGEST_DELAY, next).await.expect("the next waiter should go first");
+    let (_, _guard) = joined.unwrap();
     last.abort();
 }
 
