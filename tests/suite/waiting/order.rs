@@ -199,28 +199,32 @@ async fn a_reader_that_never_leaves_does_not_block_other_readers_forever() {
         let (reader, begun) = (if is_same_handle { writer } else { other }, Instant::now());
         let read = timeout(11 * TTL, reader.read("r").into_future()).await;
         assert!(read.is_ok() && begun.elapsed() >= 10 * TTL - MS, "{:?}", begun.elapsed());
-        sleep(TTL + FALLBACK_POLL[1]).await;
+        sleep(2 * TTL + FALLBACK_POLL[1]).await;
         assert!(first.try_read("r").await.unwrap().is_none(), "the block should resume");
         writing.abort();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_that_keeps_waiting_admits_readers_in_every_eleventh_period() {
-    let (nodes, net, _) = pipes(3);
-    let [first, writer, other] = [(); 3].map(|()| handle(&nodes, &net));
-    let _forever = first.read("r").await.unwrap();
-    let begun = Instant::now();
-    let _writing = tokio::spawn(writer.lock("r").into_future());
-    let mut open_periods = Vec::new();
-    for period in 0..35 {
-        // The writer needs up to half of a period to notice that a new one has begun.
-        sleep_until(begun + period * TTL + 3 * TTL / 4).await;
-        if other.try_read("r").await.unwrap().is_some() {
-            open_periods.push(period);
+async fn a_writer_that_keeps_waiting_admits_readers_at_regular_intervals() {
+    // With the shorter TTL, the open period has its minimum length, which is two TTLs.
+    for (ttl, expected) in [(2 * TTL, &[10, 21, 32][..]), (TTL, &[10, 11, 22, 23, 34])] {
+        let (nodes, net, _) = pipes(3);
+        let [first, writer, other] = [(); 3].map(|()| handle(&nodes, &net));
+        let _forever = first.read("r").await.unwrap();
+        let begun = Instant::now();
+        let writing = tokio::spawn(writer.lock("r").ttl(ttl).into_future());
+        let mut open_periods = Vec::new();
+        for period in 0..35 {
+            // The writer needs up to half of a period to notice that a new one has begun.
+            sleep_until(begun + period * ttl + 3 * ttl / 4).await;
+            if other.try_read("r").await.unwrap().is_some() {
+                open_periods.push(period);
+            }
         }
+        assert_eq!(open_periods, expected, "with a TTL of {ttl:?}");
+        writing.abort();
     }
-    assert_eq!(open_periods, [10, 21, 32]);
 }
 
 #[tokio::test(start_paused = true)]

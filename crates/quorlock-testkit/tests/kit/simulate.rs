@@ -66,6 +66,13 @@ fn seeds_that_once_raised_a_false_alarm_pass() {
     }
 }
 
+/// Three writers wait without a queue, and a reader is behind one of them and another reader.
+#[test]
+fn a_reader_does_not_miss_the_period_in_which_writers_admit_it() {
+    let output = simulate("--seeds 145..146 --episodes");
+    assert!(output.status.success(), "{}", stdout(&output));
+}
+
 #[test]
 fn a_reader_whose_round_trips_nearly_time_out_uses_a_counted_exemption() {
     let output = simulate(
