@@ -207,8 +207,8 @@ async fn a_reader_that_never_leaves_does_not_block_other_readers_forever() {
 
 #[tokio::test(start_paused = true)]
 async fn a_writer_that_keeps_waiting_admits_readers_at_regular_intervals() {
-    // With the shorter TTL, the open period has its minimum length, which is two TTLs.
-    for (ttl, expected) in [(2 * TTL, &[10, 21, 32][..]), (TTL, &[10, 11, 22, 23, 34])] {
+    // With the shorter TTL, the block is lifted for the minimum time, which is two TTLs.
+    for (ttl, expected) in [(2 * TTL, &[10, 21, 32][..]), (TTL, &[10, 11, 21, 22, 32, 33])] {
         let (nodes, net, _) = pipes(3);
         let [first, writer, other] = [(); 3].map(|()| handle(&nodes, &net));
         let _forever = first.read("r").await.unwrap();

@@ -5,9 +5,9 @@
 //! deny new readers, which join the queue behind the writer.
 //!
 //! That would block all readers forever if one reader never left, or if a task that holds a read
-//! lock requested it again. So after ten TTLs, the writer lifts the block for one TTL. Both periods
-//! have a minimum length. The writer reports the open period to the queue, whose readers then make
-//! attempts out of turn.
+//! lock requested it again. So after ten *periods* (the lock's TTL, or two seconds if that is
+//! longer), the writer lifts the block for one period, but at least [`MIN_OPEN_TIME`]. It reports
+//! that to the queue, whose readers then make attempts out of turn.
 //!
 //! Without a queue, each handle has a writer at the front, and their periods need not overlap. A
 //! writer therefore leaves the decision to a much older call that has claimed priority.
@@ -20,18 +20,25 @@ use crate::quorum::message::Verb;
 /// The minimum time between two refreshes of a writer-intent key. Every renewal by a reader wakes
 /// the writer, which could otherwise send as many requests as all readers together.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-const BLOCKING_TTLS: u32 = 10;
-const MIN_BLOCKING_PERIOD: Duration = Duration::from_secs(20);
-/// Without a queue, several steps must fit into the open period, and each can take up to a second: a
-/// slightly younger writer lifts its block, the first reader of a handle notices that, and a writer
-/// behind that reader admits the handle's other readers.
-const MIN_OPEN_PERIOD: Duration = Duration::from_secs(4);
+const MIN_PERIOD: Duration = Duration::from_secs(2);
+const BLOCKING_PERIODS: u128 = 10;
+/// The shortest time for which a writer lifts its block.
+///
+/// Without a queue, several steps must fit into it, and each can take up to a second: a slightly
+/// younger writer lifts its block, the first reader of a handle notices that, and a writer behind
+/// that reader admits the handle's other readers.
+const MIN_OPEN_TIME: Duration = Duration::from_secs(4);
 
 /// Returns whether a writer with this `ttl` lets readers in after it has `waited` for so long.
-fn is_open_period(waited: Duration, ttl: Duration) -> bool {
-    let blocking = ttl.saturating_mul(BLOCKING_TTLS).max(MIN_BLOCKING_PERIOD).as_millis();
-    let open = ttl.max(MIN_OPEN_PERIOD).as_millis();
-    waited.as_millis() % (blocking + open) >= blocking
+///
+/// The block is lifted at the same times in every release. Otherwise, an old and a new writer would
+/// drift apart, and one of them would nearly always block the readers.
+fn is_open(waited: Duration, ttl: Duration) -> bool {
+    let period = ttl.max(MIN_PERIOD).as_millis();
+    let cycle = (BLOCKING_PERIODS + 1) * period;
+    let open_time = period.max(MIN_OPEN_TIME.as_millis());
+    let since_first_lift = waited.as_millis().checked_sub(BLOCKING_PERIODS * period);
+    since_first_lift.is_some_and(|elapsed| elapsed % cycle < open_time)
 }
 
 /// A waiting writer's request to block new readers. Dropping it withdraws the request.
@@ -84,8 +91,8 @@ impl<'a> WriterIntent<'a> {
 
     /// Returns whether the call is a writer that currently lets readers in.
     pub(crate) fn is_lifted(&self) -> bool {
-        let is_open = is_open_period(self.caller.waited(), self.caller.spec.validity.ttl());
-        !self.caller.is_reader() && (is_open || self.is_outranked)
+        let is_due = is_open(self.caller.waited(), self.caller.spec.validity.ttl());
+        !self.caller.is_reader() && (is_due || self.is_outranked)
     }
 
     fn needs_several_keys(&self) -> bool {
