@@ -12,7 +12,8 @@ use super::operation_plan::{Acquired, Call, OperationPlan, validity};
 use super::outcome::Finding;
 use super::worker::{HeldLock, MS, Worker};
 
-/// Returns whether a quorum had another client's key, but only with the nodes that were `wiped`.
+/// Returns whether a quorum had another client's key, and each of those nodes was either `wiped`, or
+/// could be in the minority that never granted the lock.
 fn is_explained_by_data_loss(report: &ReleaseReport, wiped: &BTreeSet<usize>) -> bool {
     let mut taken = BTreeSet::new();
     for (node, (_, release)) in report.nodes().enumerate() {
@@ -20,8 +21,9 @@ fn is_explained_by_data_loss(report: &ReleaseReport, wiped: &BTreeSet<usize>) ->
             taken.insert(node);
         }
     }
-    let quorum = report.nodes().len() / 2 + 1;
-    taken.len() >= quorum && taken.difference(wiped).count() < quorum
+    let nodes = report.nodes().len();
+    let quorum = nodes / 2 + 1;
+    taken.len() >= quorum && taken.difference(wiped).count() + quorum <= nodes
 }
 
 /// Returns the exemption that allows a call to fail with `error` while it has time `left` to wait.
