@@ -144,7 +144,6 @@ impl Scheme {
 }
 
 /// Returns whether the lowercase `word` is a scheme that a node's URL can have on its own.
-#[must_use]
 pub fn is_scheme(word: &str) -> bool {
     Scheme::parse(word).is_some() || word == CELERY_SCHEME
 }
