@@ -12,8 +12,7 @@ use crate::quorum::{Broadcast, Nodes};
 pub(crate) enum AcquireFailure {
     /// Another client holds the lock or is competing for it.
     Denied {
-        /// How long the round took, or `None` if it timed out before the replies decided it.
-        took: Option<Duration>,
+        basis: Basis,
         /// The rollback (step 5) in progress. Its replies reveal whose keys are on each node.
         undo: Option<Broadcast>,
         /// The index of the first node that denied the lock.
@@ -31,19 +30,46 @@ pub(crate) enum AcquireFailure {
     TooLate { took: Duration },
 }
 
+/// What a denial is based on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Basis {
+    /// The replies decided a round, which took this long.
+    Decided(Duration),
+    /// A quorum replied but did not grant the lock, and the round stopped waiting for the other nodes.
+    TimedOut,
+    /// A probe found a holder, so no attempt was made.
+    Probed,
+    /// The call has sent no request.
+    NothingSent,
+}
+
+impl Basis {
+    /// Returns how long the round took, if its replies decided it.
+    pub(crate) fn round_trip(self) -> Option<Duration> {
+        match self {
+            Self::Decided(took) => Some(took),
+            Self::TimedOut | Self::Probed | Self::NothingSent => None,
+        }
+    }
+}
+
 impl AcquireFailure {
     /// The initial state of a call that has not sent a request yet because other calls on its
     /// handle were already waiting.
     pub(crate) const UNKNOWN_HOLDER: Self =
-        Self::Denied { took: None, undo: None, by: None, may_be_split: false };
+        Self::Denied { basis: Basis::NothingSent, undo: None, by: None, may_be_split: false };
 
     pub(crate) fn is_denied(&self) -> bool {
         matches!(self, Self::Denied { .. })
     }
 
-    /// Returns `true` for a denial that the replies decided, and for [`Self::UNKNOWN_HOLDER`].
+    /// Returns `true` for a denial that the replies decided, and if no node has denied the request, as
+    /// with [`Self::UNKNOWN_HOLDER`].
     pub(crate) fn is_prompt_denial(&self) -> bool {
-        matches!(self, Self::Denied { took: Some(_), .. } | Self::Denied { by: None, .. })
+        matches!(
+            self,
+            Self::Denied { basis: Basis::Decided(_), .. } | Self::Denied { by: None, .. }
+        )
     }
 
     /// Returns `true` if there was no quorum and at least one node was in quarantine.
