@@ -8,6 +8,7 @@ mod connections;
 mod faults;
 mod fencing;
 mod groups;
+mod healthy;
 mod membership;
 mod project;
 mod readers;

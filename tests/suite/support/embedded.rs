@@ -1,6 +1,6 @@
 //! Helpers for tests that use embedded nodes in paused time.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::{BoxFuture, join_all};
@@ -29,6 +29,42 @@ impl Clock for PausedClock {
 
     fn sleep_until(&self, deadline: Instant) -> BoxFuture<'static, ()> {
         Box::pin(tokio::time::sleep_until(deadline.into()))
+    }
+}
+
+/// Follows paused time, but never returns the same instant twice. Calls that begin together then have
+/// different deadlines, as they do with a real clock.
+#[derive(Debug)]
+pub(crate) struct TickingClock {
+    paused: PausedClock,
+    latest: Mutex<Instant>,
+}
+
+impl TickingClock {
+    pub(crate) fn new() -> Self {
+        let wall = SystemTime::UNIX_EPOCH + START_OF_NODE_CLOCKS;
+        let paused = PausedClock(tokio::time::Instant::now(), wall);
+        Self { latest: Mutex::new(paused.now()), paused }
+    }
+}
+
+impl Clock for TickingClock {
+    fn now(&self) -> Instant {
+        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        *latest = self.paused.now().max(*latest + Duration::from_nanos(1));
+        *latest
+    }
+
+    fn wall(&self) -> SystemTime {
+        self.paused.wall()
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> BoxFuture<'static, ()> {
+        // tokio would wait for the next millisecond, although this clock has passed the deadline.
+        if deadline <= self.now() {
+            return Box::pin(async {});
+        }
+        self.paused.sleep_until(deadline)
     }
 }
 
