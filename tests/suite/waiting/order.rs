@@ -3,8 +3,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::future::join_all;
-use quorlock::{InMemory, Redlock, Retry};
+use futures::FutureExt;
+use futures::future::{BoxFuture, join_all};
+use quorlock::{Error, Guard, InMemory, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
 use quorlock_testkit::scaled;
 use tokio::task::JoinHandle;
@@ -73,6 +74,59 @@ async fn handle_sets(nodes: &[EmbeddedNode]) -> [Vec<Redlock>; 2] {
     let memory = InMemory::new();
     let connected = join_all((0..3).map(|_| distant_handle(nodes, Duration::ZERO))).await;
     [connected, (0..3).map(|_| memory.redlock()).collect()]
+}
+
+/// Queues two calls of one handle behind a holder, and then a call of a handle that is next to the nodes.
+/// Returns the holder's guard, the second call, which nothing polls, and the tasks of the other two.
+async fn queue_with_a_gap(
+    turns: &Turns,
+) -> (Guard, BoxFuture<'static, Result<Guard, Error>>, [JoinHandle<Instant>; 2]) {
+    let (nodes, net, _) = pipes(3);
+    let guard = handle(&nodes, &net).lock("r").await.expect("the lock should be free");
+    let distant = distant_handle(&nodes, 5 * MS).await;
+    let near = distant_handle(&nodes, Duration::ZERO).await;
+    let acquire_once = |redlock: &Redlock, id| {
+        let (turns, redlock) = (turns.clone(), redlock.clone());
+        tokio::spawn(async move {
+            drop(redlock.lock("r").await.expect("the lock should be acquired"));
+            turns.note(id);
+            Instant::now()
+        })
+    };
+    let first = acquire_once(&distant, 0);
+    sleep(50 * MS).await;
+    let mut second = distant.lock("r").into_future().boxed();
+    assert!((&mut second).now_or_never().is_none());
+    sleep(50 * MS).await;
+    let third = acquire_once(&near, 2);
+    sleep(50 * MS).await;
+    (guard, second, [first, third])
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_a_call_is_not_overtaken_while_it_takes_over_from_the_previous_call_of_its_handle() {
+    let turns = Turns::default();
+    let (guard, second, [first, third]) = queue_with_a_gap(&turns).await;
+    drop(guard);
+    first.await.unwrap();
+    // This delay stands for a busy runtime, or for jitter on the network.
+    sleep(5 * MS).await;
+    drop(second.await.unwrap());
+    turns.note(1);
+    third.await.unwrap();
+    assert_eq!(turns.all(), [0, 1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_a_call_that_does_not_take_over_from_the_previous_one_hardly_delays_other_handles() {
+    for (is_canceled, limit) in [(true, 7 * MS), (false, 17 * MS)] {
+        let (guard, second, [first, third]) = queue_with_a_gap(&Turns::default()).await;
+        drop(guard);
+        let released = first.await.unwrap();
+        let _unpolled = (!is_canceled).then_some(second);
+        let delay = third.await.unwrap() - released;
+        assert!(delay <= limit, "canceled: {is_canceled}, delay: {delay:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -281,7 +335,7 @@ async fn a_call_that_an_older_one_displaces_gives_up_its_entry() {
     let other = handle(&nodes, &net);
     let mut older = other.lock("r").into_future();
     // This polls the call only once, so it does not see its denial yet.
-    assert!(futures::FutureExt::now_or_never(&mut older).is_none());
+    assert!((&mut older).now_or_never().is_none());
     sleep(MS).await;
     let _younger = spawn_waiter(&other);
     sleep(MS).await;
@@ -295,7 +349,7 @@ async fn canceling_a_displaced_call_lets_no_younger_call_make_an_attempt() {
     let _guard = handle(&nodes, &net).lock("r").await.unwrap();
     let other = handle(&nodes, &net);
     let mut older = other.lock("r").into_future();
-    assert!(futures::FutureExt::now_or_never(&mut older).is_none());
+    assert!((&mut older).now_or_never().is_none());
     sleep(MS).await;
     let displaced = spawn_waiter(&other);
     sleep(100 * MS).await;

@@ -52,6 +52,14 @@ impl RemovalGuard {
         self.with_removal(|removal| removal.request.verb = verb);
     }
 
+    /// Queues the removal, unless that has already been done.
+    pub(super) fn send(&self) {
+        let removal = lock(&self.waiter_keys.0).remove(&self.value.text());
+        if let Some(removal) = removal {
+            removal.send(&self.nodes);
+        }
+    }
+
     fn with_removal(&self, change: impl FnOnce(&mut Removal)) {
         if let Some(removal) = lock(&self.waiter_keys.0).get_mut(&self.value.text()) {
             change(removal);
@@ -61,10 +69,7 @@ impl RemovalGuard {
 
 impl Drop for RemovalGuard {
     fn drop(&mut self) {
-        let removal = lock(&self.waiter_keys.0).remove(&self.value.text());
-        if let Some(removal) = removal {
-            removal.send(&self.nodes);
-        }
+        self.send();
     }
 }
 
