@@ -65,11 +65,14 @@ impl Redlock {
         async move { close(&client, limit).await }
     }
 
-    /// Returns the resources of each lock that this handle and its clones currently hold, in no
-    /// particular order.
+    /// Returns the resources of each lock that this handle and its clones have acquired, and have
+    /// not yet released or found to be lost, in no particular order.
     ///
     /// Use this after [`close`](Self::close) to find guards that outlived the shutdown. Read guards
     /// that share a lock are listed once. This method does not contact the nodes.
+    ///
+    /// The list can include a lock that has just become invalid, so it does not prove that work is
+    /// protected. Use [`Guard::is_valid`](crate::Guard::is_valid) to check a lock.
     pub fn held_locks(&self) -> Vec<Resources> {
         if self.client.nodes.connection_task.process().is_forked_child() {
             return Vec::new();
