@@ -2,4 +2,5 @@
 
 mod nodes;
 mod processes;
+mod shop;
 mod testing_page;
