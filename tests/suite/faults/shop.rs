@@ -17,17 +17,19 @@ pub(super) enum Version {
     SkipsIfHeld,
     SpawnsTheWholeCall,
 
-    // These lose updates.
+    // These are wrong.
     DropsItsGuard,
     SpawnsItsWork,
     ReadsBeforeTheLock,
     WritesAfterTheRelease,
     UsesANamePerClient,
+    UsesAnotherName,
     WritesUnderAReadLock,
     IgnoresATimeout,
     IgnoresAnOutage,
     IgnoresTheErrorOfRun,
     IgnoresALoss,
+    IgnoresALossAndNeverWaits,
 }
 
 thread_local! {
@@ -81,6 +83,7 @@ where
         Version::UsesANamePerClient => {
             redlock.lock(format!("stock:{}", redlock.id())).run(work).await
         }
+        Version::UsesAnotherName => redlock.lock("stocks").run(work).await,
         Version::WritesUnderAReadLock => redlock.read("stock").run(work).await,
         Version::IgnoresATimeout => match lock.wait_for(short_wait).run(work).await {
             Err(Error::Held { .. }) => {
@@ -102,6 +105,11 @@ where
         }
         Version::IgnoresALoss => {
             let _guard = lock.await?;
+            work.await;
+            Ok(())
+        }
+        Version::IgnoresALossAndNeverWaits => {
+            let _guard = lock.wait_for(Duration::ZERO).await?;
             work.await;
             Ok(())
         }
