@@ -93,7 +93,7 @@ where
             result => result,
         },
         Version::IgnoresAnOutage => match lock.await {
-            Ok(guard) => guard.run(work).await.map_err(Error::from),
+            Ok(guard) => guard.run(work).await,
             Err(_) => {
                 work.await;
                 Ok(())
