@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::support::embedded::{clients, handle, handle_with_retry};
-use crate::support::waiters::{FALLBACK_POLL, queue_entries, rounds, spawn_waiter};
+use crate::support::waiters::{FALLBACK_POLL, contended_lock, queue_entries, rounds, spawn_waiter};
 use crate::support::{MS, TTL, pipes};
 
 const HOLD: Duration = Duration::from_millis(50);
@@ -127,6 +127,24 @@ async fn g10_a_call_that_does_not_take_over_from_the_previous_one_hardly_delays_
         let delay = third.await.unwrap() - released;
         assert!(delay <= limit, "canceled: {is_canceled}, delay: {delay:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_calls_that_are_canceled_on_an_idle_runtime_leave_no_entry() {
+    let (nodes, _guard, redlock) = contended_lock().await;
+    let mut calls = join_all([(); 2].map(|()| redlock.lock("r").into_future()));
+    timeout(50 * MS, &mut calls).await.unwrap_err();
+    assert_eq!(queue_entries(&nodes), 1);
+
+    // Tasks that are spawned on this runtime never run.
+    let idle = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let entered = idle.enter();
+    drop(calls);
+    drop(entered);
+    sleep(MS).await;
+    let entries = queue_entries(&nodes);
+    idle.shutdown_background();
+    assert_eq!(entries, 0);
 }
 
 #[tokio::test(start_paused = true)]

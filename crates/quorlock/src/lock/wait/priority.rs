@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::lock::wait::local_queue::LocalEntry;
-use crate::lock::wait::timing::node_timeout;
-use crate::lock::wait::waiter_keys::{Caller, WaiterKey, micros};
+use crate::lock::wait::timing::{micros, node_timeout};
+use crate::lock::wait::waiter_keys::{Caller, WaiterKey};
 use crate::quorum::Broadcast;
 use crate::quorum::message::{Reply, Verb};
 use crate::quorum::node::WakePolicy;

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
+use crate::lock::wait::timing::micros;
 use crate::quorum::Nodes;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{NodeRequest, Verb};
@@ -52,8 +54,15 @@ impl RemovalGuard {
         self.with_removal(|removal| removal.request.verb = verb);
     }
 
+    /// Removes a queue entry now, and tells the nodes that the handle's next call began at `started`.
+    pub(super) fn send_with_successor(&self, started: Instant) {
+        let waited = self.nodes.clock.now().saturating_duration_since(started);
+        self.set_verb(Verb::Dequeue { successor_waited_us: micros(waited) });
+        self.send();
+    }
+
     /// Queues the removal, unless that has already been done.
-    pub(super) fn send(&self) {
+    fn send(&self) {
         let removal = lock(&self.waiter_keys.0).remove(&self.value.text());
         if let Some(removal) = removal {
             removal.send(&self.nodes);
