@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 use quorlock::seam::text::BOOTSTRAP;
+use redis::Value;
 
 /// Returns the bootstrap command for handles configured with exactly these nodes, `prefix` and
 /// `max_ttl`.
@@ -17,6 +18,24 @@ pub(crate) fn command(node_names: &[String], prefix: &str, max_ttl: Duration) ->
     let max_ttl = max_ttl.as_millis().to_string();
     let words = ["EVAL", BOOTSTRAP, "1", &record_key, &names.join(","), &max_ttl, "0", ""];
     words.map(str::to_owned).into()
+}
+
+/// Checks a node's reply to the bootstrap command. The error explains why the node refused.
+pub(crate) fn check_reply(reply: &Value) -> Result<(), String> {
+    let outcome = reply.as_sequence().and_then(<[Value]>::first);
+    let outcome: Option<String> = outcome.and_then(|it| redis::from_redis_value_ref(it).ok());
+    let reason = match outcome.as_deref() {
+        Some("new" | "known") => return Ok(()),
+        Some("used") => {
+            "it has a key with an expiry, which could be a lock; bootstrap before you take locks \
+             or store data"
+        }
+        Some("forgot") => "a client has noticed that it restarted or lost its data",
+        Some("renamed") => "a client has used it under another name",
+        Some("mismatch") => "this prefix has been used with other nodes or another `max_ttl`",
+        _ => return Err(format!("unexpected reply {reply:?}")),
+    };
+    Err(reason.to_owned())
 }
 
 /// Returns whether `key` is a membership record, or the temporary key that `join.lua` writes when
