@@ -73,7 +73,7 @@ impl Run {
             fs::canonicalize(std::env::temp_dir()).map_err(Error::io(std::env::temp_dir()))?;
         let directory = temp.join(format!("{DIRECTORY_PREFIX}{id}"));
         fs::create_dir(&directory).map_err(Error::io(&directory))?;
-        let reaper = reap(&directory, &id, Stdio::piped(), "").map_err(Error::io("sh"))?;
+        let reaper = reap(&directory, &id, Stdio::piped()).map_err(Error::io("sh"))?;
         Ok(Self { id, directory, serial: AtomicUsize::new(0), _reaper: reaper })
     }
 }
@@ -90,13 +90,35 @@ pub fn scratch_folder() -> Result<PathBuf, Error> {
     Run::current()?.new_directory()
 }
 
-/// Cleans up after finished runs on this machine whose reaper was also killed. `seen` contains the
-/// run IDs found on existing containers and networks.
-pub(crate) fn sweep_containers<'a>(seen: impl Iterator<Item = &'a str>) {
-    for id in seen.filter_map(RunId::parse).filter(RunId::has_exited) {
-        let directory = std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{id}"));
-        finish(reap(&directory, &id, Stdio::null(), "containers"));
-    }
+/// What this machine knows about the process of a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Liveness {
+    Alive,
+    Exited,
+    /// The run belongs to another machine or container.
+    Unknown,
+}
+
+/// Looks for the process of the run with this ID.
+pub(crate) fn liveness(id: &str) -> Liveness {
+    RunId::parse(id).map_or(Liveness::Unknown, |id| id.liveness())
+}
+
+/// Tries once to remove the containers and networks of a dead run.
+pub(crate) async fn remove_containers(id: &str) {
+    let mut command = tokio::process::Command::from(container_removal(id));
+    let _ = command.kill_on_drop(true).status().await;
+}
+
+/// Like [`remove_containers`], but does not wait for the removal.
+pub(crate) fn remove_containers_in_background(id: &str) {
+    finish(platform::apart(&mut container_removal(id)).spawn());
+}
+
+fn container_removal(id: &str) -> std::process::Command {
+    let mut command = platform::reaper(Path::new(""), id, "containers");
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command
 }
 
 fn sweep_directories() {
@@ -108,14 +130,14 @@ fn sweep_directories() {
             .and_then(|name| name.strip_prefix(DIRECTORY_PREFIX))
             .and_then(RunId::parse);
         if let Some(id) = id.filter(RunId::has_exited) {
-            finish(reap(&entry.path(), &id, Stdio::null(), ""));
+            finish(reap(&entry.path(), &id, Stdio::null()));
         }
     }
 }
 
-fn reap(directory: &Path, id: &RunId, stdin: Stdio, mode: &str) -> std::io::Result<Child> {
+fn reap(directory: &Path, id: &RunId, stdin: Stdio) -> std::io::Result<Child> {
     // The reaper has to survive a Ctrl-C that stops the tests.
-    platform::apart(&mut platform::reaper(directory, &id.to_string(), mode))
+    platform::apart(&mut platform::reaper(directory, &id.to_string(), ""))
         .stdin(stdin)
         .stdout(Stdio::null())
         .stderr(Stdio::null())
@@ -157,14 +179,18 @@ impl RunId {
     /// Returns whether the process is known to have exited. This is always `false` for a process on
     /// another machine.
     fn has_exited(&self) -> bool {
-        self.machine == machine() && !self.is_alive()
+        self.liveness() == Liveness::Exited
     }
 
-    fn is_alive(&self) -> bool {
-        match start_time(self.pid) {
-            Some(started) => started == self.started,
-            None => platform::is_alive(self.pid),
+    fn liveness(&self) -> Liveness {
+        if self.machine != machine() {
+            return Liveness::Unknown;
         }
+        let is_alive = match start_time(self.pid) {
+            Some(started) => started == self.started && !is_zombie(self.pid),
+            None => platform::is_alive(self.pid),
+        };
+        if is_alive { Liveness::Alive } else { Liveness::Exited }
     }
 }
 
@@ -185,12 +211,24 @@ fn machine() -> String {
 }
 
 /// Returns the start time of a process, in clock ticks since boot.
-///
-/// This is field 22 of `/proc/PID/stat`, or the 20th field after the process name. The name may
-/// contain spaces and parentheses, so fields are counted from the last `)`.
 fn start_time(pid: u32) -> Option<u64> {
+    stat_field(pid, 22)?.parse().ok()
+}
+
+/// Returns whether a process has exited, but its parent has not waited for it. The first process of
+/// a CI job's container often never does.
+fn is_zombie(pid: u32) -> bool {
+    stat_field(pid, 3).is_some_and(|state| state == "Z")
+}
+
+/// Returns the field of `/proc/PID/stat` with this number, counting from 1.
+///
+/// Field 2 is the process name. It may contain spaces and parentheses, so the later fields are
+/// counted from the last `)`.
+fn stat_field(pid: u32, number: usize) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+    let (_, later_fields) = stat.rsplit_once(')')?;
+    later_fields.split_whitespace().nth(number - 3).map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -227,5 +265,19 @@ mod tests {
             return;
         }
         assert!(RunId { started: this.started + 1, ..this }.has_exited());
+    }
+
+    #[test]
+    fn a_zombie_counts_as_exited() {
+        let this = RunId::of_this_process();
+        if start_time(this.pid).is_none() {
+            crate::skip("process states are unavailable without /proc");
+            return;
+        }
+        let mut child = std::process::Command::new("true").spawn().unwrap();
+        let zombie = RunId { pid: child.id(), started: start_time(child.id()).unwrap(), ..this };
+        let timeout = std::time::Duration::from_secs(60);
+        crate::poll::until(timeout, "the child has exited", || zombie.has_exited().then_some(()));
+        child.wait().unwrap();
     }
 }

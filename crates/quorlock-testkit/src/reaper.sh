@@ -4,7 +4,7 @@
 # $1  The directory of the test process. Each */pid file holds the PID of a server. A file named
 #     `containers` exists if the process used the container engine.
 # $2  The ID of the run, which is the value of the `quorlock-testkit.run` label.
-# $3  If this is `containers`, look for containers even if the `containers` file does not exist.
+# $3  If this is `containers`, only remove the run's containers and networks, and ignore $1.
 
 trap '' INT TERM HUP
 while read -r _; do :; done
@@ -27,12 +27,17 @@ remove_containers() {
   [ -z "$ids" ] || docker network rm $ids
 }
 
+if [ "$3" = containers ]; then
+  remove_containers "$2"
+  exit
+fi
+
 # Make several passes, because a server that was starting when the test process exited may appear a
 # moment later.
 for pause in 0 0.5 2; do
   sleep "$pause"
   remove_servers "$1"
-  if [ -f "$1/containers" ] || [ "$3" = containers ]; then
+  if [ -f "$1/containers" ]; then
     remove_containers "$2"
   elif [ "$pause" = 0.5 ]; then
     break

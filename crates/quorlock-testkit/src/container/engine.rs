@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::error::Error;
 
-const PROGRAM: &str = "docker";
+pub(super) const PROGRAM: &str = "docker";
 /// The timeout for every command except an image pull. It is generous even on a slow machine.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a command and returns its output.
 pub(super) async fn run(args: &[&str]) -> Result<String, Error> {
@@ -47,6 +47,10 @@ fn read(args: &[&str], output: std::io::Result<Output>) -> Result<String, Error>
 
 fn failed(args: &[&str], output: String) -> Error {
     Error::Engine { command: args.join(" "), output }
+}
+
+pub(super) fn last_line(output: &str) -> &str {
+    output.lines().last().unwrap_or("no error output")
 }
 
 /// Returns whether the engine's error message contains one of these lowercase phrases.

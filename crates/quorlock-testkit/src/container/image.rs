@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::engine::{run, run_within};
+use super::engine::{last_line, run, run_within};
 use crate::error::Error;
 use crate::{notice, platform};
 
@@ -99,10 +99,6 @@ async fn with_progress<T>(
         ));
         delay = REPORT_PULL_EVERY;
     }
-}
-
-fn last_line(output: &str) -> &str {
-    output.lines().last().unwrap_or("no error output")
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::access::{NEWER_RIGHTS, USER};
 use crate::backend::{self, Backend};
 use crate::error::Error;
 use crate::runtime;
-use crate::{container, open_files, selection, skip};
+use crate::{open_files, pool, selection, skip};
 
 const MAX_MEMBERS: usize = 100;
 /// The ports of the first container. Each member has different ones, because they identify it.
@@ -64,8 +64,8 @@ impl GroupBuilder {
     /// Sets the backend. The default is [`Backend::Processes`], even if `QUORLOCK_BACKEND` selects
     /// containers, because processes start much faster.
     ///
-    /// Containers must be directly reachable, as with Docker Engine on Linux. They cannot be combined
-    /// with [`hostnames`](Self::hostnames) or [`ipv6`](Self::ipv6).
+    /// Containers must be directly reachable, as with a local Docker Engine on Linux. They cannot be
+    /// combined with `QUORLOCK_ENGINE_HOST`, [`hostnames`](Self::hostnames) or [`ipv6`](Self::ipv6).
     pub fn backend(mut self, backend: Backend) -> Self {
         self.backend = backend;
         self
@@ -233,7 +233,7 @@ impl GroupBuilder {
     /// Creates the network for the containers, and also returns the version of their server.
     async fn containers(&self) -> Result<(Machines, String), Error> {
         let image = backend::image().await?;
-        let network = Arc::new(container::Network::create(self.size()).await?);
+        let network = Arc::new(pool::create_network(&image, self.size()).await?);
         if network.local_address.is_none() {
             runtime::stop(network).await;
             return Err(self.backend.unavailable("a group cannot use published ports"));
