@@ -1,7 +1,7 @@
 //! Sets `cfg(full_scale)` for `QUORLOCK_SCALE=full`, because whether a test is ignored is decided when
 //! it is compiled.
 
-#[path = "../crates/quorlock-testkit/src/scale.rs"]
+#[path = "../crates/quorlock-testkit/src/support/scale.rs"]
 pub mod scale;
 
 fn main() {

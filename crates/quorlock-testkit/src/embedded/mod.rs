@@ -56,7 +56,7 @@ pub use self::reply::Reply;
 use self::reply::lossy;
 use self::server::{Server, State};
 use self::session::Session;
-use crate::bootstrap;
+use crate::cluster::bootstrap;
 use crate::proxy::wire::{Pipe, Port, lock};
 
 /// The capacity of a pipe in bytes, which is comparable to a socket buffer.

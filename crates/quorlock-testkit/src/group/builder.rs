@@ -13,11 +13,12 @@ use super::network::Network;
 use super::runner::Machines;
 use super::state::{check_link, until};
 use super::{Certificates, Group, Member, Topology};
-use crate::access::{NEWER_RIGHTS, USER};
-use crate::backend::{self, Backend};
+use crate::cluster::access::{NEWER_RIGHTS, USER};
+use crate::cluster::backend::{self, Backend};
+use crate::cluster::runtime;
+use crate::cluster::{open_files, pool, selection};
 use crate::error::Error;
-use crate::runtime;
-use crate::{open_files, pool, selection, skip};
+use crate::skip;
 
 const MAX_MEMBERS: usize = 100;
 /// The ports of the first container. Each member has different ones, because they identify it.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::access::{self, PASSWORD, USER, rights};
+use crate::cluster::access::{self, PASSWORD, USER, rights};
 
 /// The name under which the sentinels monitor the primary.
 pub const NAME: &str = "locks";

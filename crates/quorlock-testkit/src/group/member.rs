@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep};
 use super::config::{ADMIN_PASSWORD, Addresses, Settings, without_discovered_state};
 use super::network::Host;
 use super::runner::{Machines, Runner};
-use crate::access::{self, READY_TIMEOUT, query};
+use crate::cluster::access::{self, READY_TIMEOUT, query};
+use crate::cluster::process;
+use crate::cluster::reaper::Run;
 use crate::error::Error;
-use crate::process;
 use crate::proxy::wire::lock;
-use crate::reaper::Run;
 
 const POLL_EVERY: Duration = Duration::from_millis(10);
 /// How long a sentinel stays passive after it was paused (TILT mode). The default is 30 seconds.

@@ -56,7 +56,7 @@ pub use self::{
     network::{Host, Side},
     state::View,
 };
-use crate::access::{PASSWORD, USER};
+use crate::cluster::access::{PASSWORD, USER};
 use crate::error::Error;
 
 /// A running Sentinel group or cluster. Dropping it stops its servers.

@@ -126,7 +126,7 @@ impl Port {
         ip: IpAddr,
         on_accept: impl Fn(TcpStream) + Send + 'static,
     ) -> io::Result<Self> {
-        crate::open_files::raise_limit();
+        crate::cluster::open_files::raise_limit();
         let placeholder = bind(SocketAddr::new(ip, 0))?;
         let addr = placeholder.local_addr()?;
         let (socket, placeholder) = match bind(addr) {

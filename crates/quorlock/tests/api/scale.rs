@@ -1,1 +1,1 @@
-../../../quorlock-testkit/src/scale.rs
+../../../quorlock-testkit/src/support/scale.rs

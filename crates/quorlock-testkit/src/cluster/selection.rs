@@ -2,13 +2,13 @@
 
 use tokio::sync::OnceCell;
 
-use crate::access::Access;
-use crate::backend::Backend;
-use crate::container;
+use crate::cluster::access::Access;
+use crate::cluster::backend::Backend;
+use crate::cluster::container;
+use crate::cluster::pool::Lease;
+use crate::cluster::runtime;
 use crate::error::Error;
 use crate::notice;
-use crate::pool::Lease;
-use crate::runtime;
 
 const VARIABLE: &str = "QUORLOCK_BACKEND";
 

@@ -8,12 +8,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::time::{Instant, sleep};
 
-use crate::access::{
+use crate::cluster::access::{
     self, Access, NEWER_RIGHTS, PORT_TRIES, READY_TIMEOUT, USER, free_loopback, query,
 };
+use crate::cluster::reaper::Run;
 use crate::error::Error;
 use crate::platform;
-use crate::reaper::Run;
 
 const SERVERS: [&str; 2] = ["redis-server", "valkey-server"];
 const POLL_EVERY: std::time::Duration = std::time::Duration::from_millis(2);

@@ -9,9 +9,9 @@ use tokio::time::{Instant, timeout};
 
 use super::engine::{COMMAND_TIMEOUT, run};
 use super::marker::{self, MARKED_LABEL, MARKER_LABEL, RUN_LABEL};
+use crate::cluster::reaper::{self, Liveness, Run};
 use crate::error::Error;
 use crate::proxy::wire::lock;
-use crate::reaper::{self, Liveness, Run};
 
 /// The minimum time between two sweeps of one process.
 const INTERVAL: Duration = Duration::from_secs(30);

@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use redis::{FromRedisValue, Value};
 use tokio::sync::Mutex;
 
-use crate::access::{self, Access, READY_TIMEOUT};
-use crate::backend::Backend;
-use crate::bootstrap::is_membership_key;
-use crate::container::ContainerNode;
+use crate::cluster::access::{self, Access, READY_TIMEOUT};
+use crate::cluster::backend::Backend;
+use crate::cluster::bootstrap::is_membership_key;
+use crate::cluster::container::ContainerNode;
+use crate::cluster::process::ProcessNode;
 use crate::embedded::EmbeddedNode;
 use crate::error::Error;
 use crate::platform;
-use crate::process::ProcessNode;
 use crate::proxy::Proxy;
 
 /// Commands whose effects a reset cannot undo. If a test sends one of them, its cluster is not

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use tokio::sync::OnceCell;
 
-use crate::container;
+use crate::cluster::container;
+use crate::cluster::process;
+use crate::cluster::runtime;
 use crate::error::Error;
-use crate::process;
-use crate::runtime;
 
 /// The way in which a cluster runs its nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, clap::ValueEnum)]

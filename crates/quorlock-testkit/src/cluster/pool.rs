@@ -11,14 +11,14 @@ use futures::future::try_join_all;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
-use crate::access::Access;
-use crate::backend::{self, Backend};
-use crate::container::{self, ContainerNode, Network};
+use crate::cluster::access::Access;
+use crate::cluster::backend::{self, Backend};
+use crate::cluster::container::{self, ContainerNode, Network};
+use crate::cluster::node::{Kind, Node};
+use crate::cluster::process::ProcessNode;
+use crate::cluster::runtime;
 use crate::embedded::EmbeddedNode;
 use crate::error::Error;
-use crate::node::{Kind, Node};
-use crate::process::ProcessNode;
-use crate::runtime;
 
 /// The maximum number of pooled container clusters per test process.
 const CONTAINER_CLUSTERS: usize = 4;
@@ -305,7 +305,7 @@ mod tests {
         let first = addresses(&lease)[0];
         drop(lease);
         drop(pool.lease(Backend::Processes, Access::Open, 2).await.unwrap());
-        assert!(!crate::access::responds_to_ping(&format!("redis://{first}")).await);
+        assert!(!crate::cluster::access::responds_to_ping(&format!("redis://{first}")).await);
         assert_eq!(pool.idle().len(), 1);
         drop(pool.take(Access::Open, 2).await);
     }

@@ -1,4 +1,19 @@
 //! Provides the nodes for one test, optionally with a proxy in front of each node.
+//!
+//! The submodules start, control and remove the nodes. Groups use them for their servers too.
+
+pub(crate) mod access;
+pub(crate) mod backend;
+pub(crate) mod bootstrap;
+pub(crate) mod container;
+pub(crate) mod fault;
+pub(crate) mod node;
+pub(crate) mod open_files;
+pub(crate) mod pool;
+pub(crate) mod process;
+pub(crate) mod reaper;
+pub(crate) mod runtime;
+pub(crate) mod selection;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -6,16 +21,13 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 
-use crate::access::{Access, Tls};
-use crate::backend::Backend;
-use crate::bootstrap;
+use self::access::{Access, Tls};
+use self::backend::Backend;
+use self::node::Node;
+use self::pool::Lease;
 use crate::error::Error;
-use crate::node::Node;
 use crate::notice;
-use crate::open_files;
-use crate::pool::Lease;
 use crate::proxy::Proxy;
-use crate::runtime;
 
 /// The supported numbers of nodes.
 const SIZES: std::ops::RangeInclusive<usize> = 1..=16;

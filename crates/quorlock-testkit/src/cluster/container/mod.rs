@@ -19,7 +19,7 @@ pub(crate) use self::host::{engine_host, explain};
 pub(crate) use self::image::find_image;
 pub(crate) use self::network::Network;
 pub(crate) use self::shortage::is_out_of_networks;
-use crate::access::{PORT_TRIES, READY_TIMEOUT, free_loopback};
+use crate::cluster::access::{PORT_TRIES, READY_TIMEOUT, free_loopback};
 use crate::error::Error;
 
 const NODE_PORT: u16 = 6379;

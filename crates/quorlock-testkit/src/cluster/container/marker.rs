@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::engine::{self, COMMAND_TIMEOUT, last_line};
-use crate::reaper::Run;
+use crate::cluster::reaper::Run;
 use crate::{notice, platform};
 
 /// The label on every container and network that the test kit creates. Like the other labels, it has

@@ -8,9 +8,10 @@ use super::engine::{run, run_blocking};
 use super::shortage::{Wait, has_no_free_subnet, is_subnet_taken};
 use super::sweep::sweep;
 use super::{host, marker};
+use crate::cluster::reaper::Run;
+use crate::cluster::runtime;
 use crate::error::Error;
-use crate::reaper::Run;
-use crate::{notice, runtime};
+use crate::notice;
 
 const PUBLISH_PORTS: &str = "QUORLOCK_PUBLISH_PORTS";
 const SUBNET_TRIES: usize = 10;
