@@ -17,11 +17,15 @@ use crate::host_clock::HostClock;
 /// The resolution of tokio's timers.
 const SHORTEST_SLEEP: Duration = Duration::from_millis(1);
 
-/// Builds a [`History`] from real guards, so that a test can check its application's locking.
+/// Builds a [`History`] from real guards, so that a test can check that they never overlapped.
 ///
 /// Pass each guard to [`record`](Self::record), and pass the [`history`](Self::history) to a
 /// [`Checker`](crate::checker::Checker). Renewals, losses, releases and fencing tokens are recorded
 /// automatically, even if the task that owns a guard is blocked.
+///
+/// **A recording sees only guards, so it cannot find work outside a lock**, such as a read before
+/// the acquisition or a write after the guard was dropped. To find those mistakes, assert on your
+/// application's data, as the manual does in `docs/testing-your-code.md`.
 ///
 /// A recording works with any nodes, with [`quorlock::InMemory`], and in paused time. Clones share
 /// one history, so give a clone to each task.
