@@ -10,6 +10,9 @@ use crate::support::MS;
 /// few split votes.
 const SPARE_ROUND_TRIPS: u32 = 20;
 
+/// The number of round trips that a semaphore's call loses for each name that another handle wins.
+const ROUND_TRIPS_PER_COLLISION: u32 = 2;
+
 /// The number of tasks from which the growth of the cost of a call is checked.
 const MANY_TASKS: usize = 100;
 /// The factor by which the commands per call may grow with ten times as many tasks.
@@ -27,13 +30,12 @@ pub(super) async fn run_and_check(workload: &Workload) -> History {
 pub(super) async fn findings(workload: &Workload, history: &History) -> Vec<String> {
     let records = &history.records;
     let errors = records.iter().filter(|record| record.error.is_some());
-    let late = records.iter().filter(|record| is_late(record, workload.longest_round_trip()));
     let unfinished = workload.calls().count() - records.len();
     let findings = [
         summarize("errors", errors),
         summarize("alarms", &history.alarms),
         summarize("overlapping holds", overlaps(records)),
-        summarize("late results", late),
+        summarize("late results", late_results(workload, records)),
         (unfinished > 0).then(|| format!("{unfinished} calls did not finish")),
         growth(workload, history).await,
     ];
@@ -46,10 +48,28 @@ fn summarize<T: std::fmt::Debug>(what: &str, all: impl IntoIterator<Item = T>) -
     Some(format!("{} {what}, such as {first:?}", 1 + all.count()))
 }
 
-fn is_late(record: &Record, round_trip: Duration) -> bool {
+/// Returns the calls that took too long. Prints how many are exempt because they may have lost one
+/// name of a semaphore after another to other handles, which `bounds.md` allows.
+fn late_results<'a>(workload: &Workload, records: &'a [Record]) -> Vec<&'a Record> {
+    let round_trip = workload.longest_round_trip();
+    let has_rival_handles = workload.round_trips.len() > 1;
+    let is_exempt = |record: &&Record| {
+        let collisions = record.call.names.len() as u32;
+        let spare = SPARE_ROUND_TRIPS + collisions * ROUND_TRIPS_PER_COLLISION;
+        has_rival_handles && record.call.kind.is_semaphore() && !is_late(record, round_trip, spare)
+    };
+    let late = records.iter().filter(|record| is_late(record, round_trip, SPARE_ROUND_TRIPS));
+    let (exempt, late): (Vec<_>, Vec<_>) = late.partition(is_exempt);
+    if !exempt.is_empty() {
+        eprintln!("exemption in workload {}: {} slow semaphore calls", workload.seed, exempt.len());
+    }
+    late
+}
+
+fn is_late(record: &Record, round_trip: Duration, spare_round_trips: u32) -> bool {
     let limit = if record.call.kind.waits() { record.call.wait_for } else { Some(Duration::ZERO) };
     // Timers round every delay up to a millisecond.
-    let spare = SPARE_ROUND_TRIPS * (round_trip + 2 * MS);
+    let spare = spare_round_trips * (round_trip + 2 * MS);
     limit.is_some_and(|limit| record.took() > limit + spare)
 }
 
