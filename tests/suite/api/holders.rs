@@ -8,6 +8,7 @@ use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::time::{Instant, sleep};
 
+use crate::support::embedded::forbid;
 use crate::support::{
     MINUTE, MS, SOMEBODY, TTL, cluster, delete, eventually, holders, occupy, patient, pipes,
 };
@@ -196,4 +197,16 @@ async fn g7_a_lookup_on_frozen_nodes_times_out_and_its_queue_is_bounded() {
     assert_eq!(kinds().await, [NodeErrorKind::NoAnswer; 2]);
     join_all((0..8_192).map(|_| timed_lookup())).await;
     assert_eq!(kinds().await, [NodeErrorKind::Overloaded; 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_later_query_still_works_if_its_script_cannot_be_called_by_hash() {
+    let (nodes, _, builder) = pipes(1);
+    let redlock = builder.build().unwrap();
+    nodes[0].run(&["SET", "a", SOMEBODY, "PX", "60000"]);
+    assert_eq!(look_up(&redlock, &["a"]).await.by_quorum.len(), 1);
+    nodes[0].flush_scripts();
+    assert_eq!(look_up(&redlock, &["a"]).await.by_quorum.len(), 1, "after a flush");
+    forbid(&nodes, "evalsha");
+    assert_eq!(look_up(&redlock, &["a"]).await.by_quorum.len(), 1, "without the permission");
 }

@@ -54,7 +54,7 @@ async fn readers_do_not_poll_separately_after_a_brief_stall() {
     let mut workload = Workload::new(1, 1, 2 * MS);
     workload.add_burst(300, MS, &Call::new(Kind::TryRead));
     workload.start_with_writer(2_000 * MS);
-    // The readers' first attempt is denied without delay, and the attempt that they all share stalls.
+    // The first reader's attempt is denied promptly, and the attempt that the others share stalls.
     let service = Service::start(&workload).await;
     let node = service.nodes[0].clone();
     let stall = async {
@@ -98,6 +98,13 @@ async fn try_any_of_calls_that_were_denied_together_do_not_move_on_together() {
     assert_eq!(granted(&history), 16);
     // In a common order, each attempt would have one winner, and the last call would need 16.
     assert!(longest_call(&history) < 10 * 2 * 4 * MS, "{:?}", longest_call(&history));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_of_queries_for_holders_does_not_saturate_a_distant_link() {
+    let mut workload = Workload::new(1, 1, 400 * MS);
+    workload.add_burst(300, MS, &Call::new(Kind::Holders));
+    run_and_check(&workload).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,11 +5,11 @@
 mod history;
 pub(crate) mod listen;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 
 use futures::FutureExt;
 use futures::channel::oneshot;
-use redis::{Cmd, Value};
+use redis::{Cmd, RedisResult, Value};
 use tokio::sync::Semaphore;
 
 use crate::error::{Cause, Failure, NodeErrorKind};
@@ -19,17 +19,20 @@ use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::eligibility::Eligibility;
 use crate::redis_node::core::outbox::MAX_IN_FLIGHT;
+use crate::redis_node::protocol::command::Form;
 use crate::redis_node::protocol::holders::{self, holders_in};
 use crate::redis_node::protocol::reply::{failure, unexpected};
 #[cfg(feature = "schedule")]
 use crate::redis_node::protocol::scripts;
-use crate::redis_node::protocol::values::flatten;
 #[cfg(feature = "schedule")]
 use crate::redis_node::protocol::values::words;
+use crate::redis_node::protocol::values::{flatten, has_code};
+use crate::redis_node::wire::in_flight::NodePipeline;
 #[cfg(feature = "schedule")]
 use crate::redis_node::wire::login::Handshake;
 use crate::resources::Name;
 use crate::runtime::clock::Spawner;
+use crate::runtime::lock;
 
 /// Sends inquiries to one node.
 pub(crate) struct Inquirer {
@@ -38,11 +41,14 @@ pub(crate) struct Inquirer {
     /// Limits the number of inquiries in flight (invariant 4). An inquiry holds its permit until
     /// the reply arrives, even if the caller has stopped waiting.
     permits: Arc<Semaphore>,
+    /// The connection on which the script that finds holders was last sent.
+    has_holders_script: Mutex<Weak<NodePipeline>>,
 }
 
 impl Inquirer {
     pub(crate) fn new(node: Arc<NodeCore>, spawner: Arc<dyn Spawner>) -> Self {
-        Self { node, spawner, permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize)) }
+        let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize));
+        Self { node, spawner, permits, has_holders_script: Mutex::default() }
     }
 
     /// Sends `command` to a connected node, whatever its eligibility, and returns the reply
@@ -85,8 +91,34 @@ impl Inquirer {
         if let Some(failure) = refusal.filter(|it| it.is_caused_by(&Cause::PasswordRequired)) {
             return Err(failure);
         }
-        let reply = self.ask(&connection, holders::command(&keys, listing)).await?;
+        let reply = self.ask_for_holders(connection, keys.clone(), listing).await?;
         holders_in(keys, &reply).ok_or_else(|| unexpected(&reply))
+    }
+
+    /// Runs the script that finds holders, by its hash if `connection` has already sent its source. The
+    /// source has 10 kB, so a burst of calls would otherwise saturate the link to a distant server.
+    async fn ask_for_holders(
+        &self,
+        connection: Connection,
+        keys: Vec<Name>,
+        listing: Listing,
+    ) -> Result<Value, Failure> {
+        let current = Arc::downgrade(&connection.pipeline);
+        let previous = std::mem::replace(&mut *lock(&self.has_holders_script), current.clone());
+        let is_cached = previous.ptr_eq(&current);
+        let node = Arc::clone(&self.node);
+        self.run(async move {
+            if is_cached {
+                let command = holders::command(&keys, listing, Form::SetOrEvalsha);
+                let reply = connection.pipeline.inquire(&command, node.clock.now()).await;
+                // The server may have dropped the script, or the user may be allowed only `EVAL`.
+                if !reply.as_ref().is_some_and(|reply| has_code(reply, &["NOSCRIPT", "NOPERM"])) {
+                    return interpret(&node, &connection, reply);
+                }
+            }
+            send(&node, &connection, &holders::command(&keys, listing, Form::Eval)).await
+        })
+        .await
     }
 
     /// Like [`ask`](Self::ask), on the current connection and whatever the node's eligibility.
@@ -147,7 +179,17 @@ impl Inquirer {
 
 /// Sends `command`, and tells the node if it fails.
 async fn send(node: &NodeCore, connection: &Connection, command: &Cmd) -> Result<Value, Failure> {
-    match connection.pipeline.inquire(command, node.clock.now()).await {
+    let reply = connection.pipeline.inquire(command, node.clock.now()).await;
+    interpret(node, connection, reply)
+}
+
+/// Converts the reply to an inquiry, and tells the node if it is an error.
+fn interpret(
+    node: &NodeCore,
+    connection: &Connection,
+    reply: Option<RedisResult<Value>>,
+) -> Result<Value, Failure> {
+    match reply {
         Some(reply) => reply.map_err(|error| node.note_failed_inquiry(connection, failure(error))),
         None => Err(NodeErrorKind::Disconnected.into()),
     }

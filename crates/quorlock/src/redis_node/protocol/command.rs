@@ -255,7 +255,7 @@ fn with_record<'a>(eval: &'a mut Cmd, expected: &ExpectedMembership) -> &'a mut 
 
 /// Writes the start of a script call: `EVAL` and the source for [`Form::Eval`], otherwise `EVALSHA`
 /// and the hash.
-fn begin_script_call(cmd: &mut Cmd, script: &Script, form: Form) {
+pub(super) fn begin_script_call(cmd: &mut Cmd, script: &Script, form: Form) {
     let (text, hash) = &**script;
     if form == Form::Eval {
         cmd.arg("EVAL").arg(text);

@@ -10,13 +10,15 @@ use uuid::Uuid;
 
 use crate::holders::{Holder, Listing};
 use crate::quorum::lock_value::Label;
+use crate::redis_node::protocol::command::{Form, begin_script_call};
 use crate::redis_node::protocol::scripts;
 use crate::resources::Name;
 
 /// Builds a call to `holders.lua`.
-pub(crate) fn command(keys: &[Name], listing: Listing) -> Cmd {
+pub(crate) fn command(keys: &[Name], listing: Listing, form: Form) -> Cmd {
     let mut eval = Cmd::new();
-    eval.arg("EVAL").arg(scripts::HOLDERS).arg(keys.len()).arg(keys);
+    begin_script_call(&mut eval, &scripts::HOLDERS_WITH_HASH, form);
+    eval.arg(keys.len()).arg(keys);
     match listing {
         Listing::Complete => eval.arg(-1),
         Listing::UpTo(count) => eval.arg(count),

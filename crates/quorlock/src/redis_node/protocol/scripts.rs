@@ -49,8 +49,8 @@ pub const ASSIGN: &str = lua!("notices" "assign");
 pub const PRIORITY: &str = lua!("priority");
 /// Starts tracking the keys that a client is waiting for.
 pub const WATCH: &str = lua!("watch");
-/// Reports the holders of locks. This script is rarely used, so it is sent with `EVAL` instead of
-/// being preloaded.
+/// Reports the holders of locks. Many handles never use this script, so it is not preloaded. Instead,
+/// a connection's first call uses `EVAL`.
 pub const HOLDERS: &str = lua!("value_of" "readers" "holders");
 /// Checks a node before it may grant locks, and writes its membership record.
 pub const JOIN: &str = lua!("info_field" "join");
@@ -73,15 +73,19 @@ pub const HISTORY_BOUNDS: &str = lua!("history_bounds");
 /// The source of a script and its SHA-1 hash for `EVALSHA`, which is computed on first use.
 pub(crate) type Script = LazyLock<(&'static str, String)>;
 
+pub(crate) static HOLDERS_WITH_HASH: Script = LazyLock::new(|| with_hash(HOLDERS));
+
+fn with_hash(text: &'static str) -> (&'static str, String) {
+    (text, redis::Script::new(text).get_hash().to_owned())
+}
+
 macro_rules! loaded {
     ($($text:ident)+) => {
-        /// The scripts that are called with `EVALSHA`.
+        /// The scripts that are preloaded, and called with `EVALSHA`.
         pub(crate) mod loaded {
             use super::{LazyLock, Script};
 
-            $(pub(crate) static $text: Script = LazyLock::new(|| {
-                (super::$text, redis::Script::new(super::$text).get_hash().to_owned())
-            });)+
+            $(pub(crate) static $text: Script = LazyLock::new(|| super::with_hash(super::$text));)+
         }
 
         /// The scripts that a new connection loads if the server does not have them yet.
