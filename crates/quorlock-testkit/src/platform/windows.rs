@@ -1,6 +1,6 @@
 //! Implements the operating system interface for Windows.
 //!
-//! The items are documented in `platform.rs`. This code compiles, but has never been run.
+//! The items are documented in `mod.rs`. This code compiles, but has never been run.
 
 #![allow(missing_docs, reason = "the items are documented in platform.rs")]
 

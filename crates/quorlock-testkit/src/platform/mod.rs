@@ -25,7 +25,7 @@ pub(crate) fn check_server_support() -> Result<(), String> {
 /// process with this directory and run ID. See `cluster/reaper.sh` for the arguments.
 pub(crate) fn reaper(directory: &Path, run: &str, mode: &str) -> Command {
     let mut command = Command::new("sh");
-    command.args(["-c", include_str!("cluster/reaper.sh"), "quorlock-testkit-reaper"]);
+    command.args(["-c", include_str!("../cluster/reaper.sh"), "quorlock-testkit-reaper"]);
     command.arg(directory).args([run, mode]);
     command
 }
