@@ -139,3 +139,21 @@ impl GrantCheck {
         reply
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn g1_a_grant_is_void_if_the_record_has_changed_since_the_request() {
+        let invalidations = Invalidations::default();
+        let check = GrantCheck { changes: invalidations.changes(), compared: None };
+        assert!(matches!(check.apply(Reply::Granted, &invalidations), Reply::Granted));
+
+        invalidations.note_record_change();
+        for grant in [Reply::Granted, Reply::Counted(1)] {
+            let reply = check.apply(grant, &invalidations);
+            assert!(matches!(reply, Reply::Failed(it) if it.kind() == NodeErrorKind::Forgot));
+        }
+    }
+}
