@@ -88,7 +88,7 @@ fn overlaps(records: &[Record]) -> Vec<[&Hold; 2]> {
     overlaps
 }
 
-/// If the calls of many tasks were costly, checks that those of a tenth of the tasks are costly too.
+/// Checks that a costly workload is about as costly per call with a tenth of its tasks.
 async fn growth(workload: &Workload, history: &History) -> Option<String> {
     // Calls for several names cost more with each different set of names, until all sets are in use.
     let has_sets = workload.calls().any(|call| call.names.len() > 1 && !call.kind.is_semaphore());

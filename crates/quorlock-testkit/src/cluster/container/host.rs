@@ -89,7 +89,7 @@ fn remedy(host: Option<&str>, endpoint: &str) -> String {
     }
 }
 
-/// Returns the host in an engine's URL, or `None` if the URL is that of a local socket.
+/// Returns the host in an engine's URL, or `None` if the URL names a local socket.
 fn remote_host(endpoint: &str) -> Option<&str> {
     let endpoint = endpoint.trim();
     let (scheme, rest) = endpoint.split_once("://").unwrap_or(("tcp", endpoint));
