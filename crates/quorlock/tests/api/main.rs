@@ -3,6 +3,8 @@
 mod auto_traits;
 mod build_script;
 mod deprecated;
+#[cfg(feature = "tracing")]
+mod forwarding;
 #[cfg(unix)]
 mod leader_listing;
 mod manual;

@@ -4,8 +4,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::Instant;
 
-use ::tracing::instrument::WithSubscriber;
-
 use crate::observe::Event;
 use crate::observe::tracing::repeats::{FIRST_DELAY, Line, Repeats};
 use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner, saturating_add};
@@ -55,7 +53,8 @@ pub(super) fn log_or_withhold(node: Option<&Arc<str>>, event: &Event, log: fn(Li
                 SystemClock.sleep_until(next).await;
             }
         };
-        TokioSpawner::default().spawn(Box::pin(task.with_current_subscriber()));
+        // `with_current_subscriber` would stop the whole process from forwarding events to `log`.
+        TokioSpawner::default().spawn(Box::pin(task));
     }
     false
 }
