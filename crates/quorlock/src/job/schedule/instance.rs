@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures::FutureExt;
 use futures::future::{join, try_join_all};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -134,10 +135,11 @@ impl Instance {
                 continue;
             }
             let run = run?;
-            // These futures are boxed to keep a waiting job small.
+            // These futures are boxed to keep a waiting job small, and their types are erased to keep
+            // the caller's `Send` check within the compiler's recursion limit.
             if recheck.is_some() {
                 let _starting = start_permit(&client).await?;
-                let checked = Box::pin(self.check_shared_record(&run)).await;
+                let checked = self.check_shared_record(&run).boxed().await;
                 // A report is shared without delay, because the next instance may be about to start.
                 if !matches!(checked, Err(Error::Missed { .. })) {
                     self.standby.note_check(self.now());
@@ -145,7 +147,7 @@ impl Instance {
                 checked?;
             }
             if delay.is_zero()
-                && let Some(started) = Box::pin(self.try_run(&client, &run)).await?
+                && let Some(started) = self.try_run(&client, &run).boxed().await?
             {
                 return Ok(started);
             }
