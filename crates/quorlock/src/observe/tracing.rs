@@ -24,6 +24,9 @@ use crate::runtime::lock;
 /// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeRecovered`, `NodeKeepsLocks`, `Repaired`, `JobSucceeded` |
 /// | `DEBUG` | All other events |
 ///
+/// While the subscriber blocks, the handle cannot renew its locks, so give it a writer that never
+/// does, such as `tracing_appender::non_blocking`.
+///
 /// An unstable node cannot flood the log. After two lines of the same kind about one node, further
 /// ones are logged at `DEBUG`. The latest of them is logged at its normal level once they have stopped,
 /// or after a minute, with their number in the `repeats` field. This includes the failed renewals and
