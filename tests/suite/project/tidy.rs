@@ -26,7 +26,7 @@ const LAYERS: &[&[&str]] = &[
 
 /// The same for the modules in `lock/`.
 const LOCK_LAYERS: &[&[&str]] = &[
-    &["lease", "release"],
+    &["budget", "lease", "release"],
     &["hold", "wait"],
     &["algorithm", "guard"],
     &["client"],

@@ -84,7 +84,8 @@ async fn assert_linear(kinds: &[Kind], obstacle: Obstacle) {
         let small = polls_per_call(kind, obstacle, SMALL).await;
         let large = polls_per_call(kind, obstacle, LARGE).await;
         assert!(small >= 1.0, "{kind:?}: every call should have been due, but got {small} polls");
-        assert!(large < small + 0.5, "{kind:?}: {small} polls per call became {large}");
+        // A call that fails may yield once, which adds up to 0.68. Quadratic growth adds at least 1.
+        assert!(large < small + 0.75, "{kind:?}: {small} polls per call became {large}");
     }
 }
 

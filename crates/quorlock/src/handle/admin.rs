@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use futures::future::join_all;
 
 use crate::error::{Error, Failure, NodeError, NodeErrorKind};
 use crate::handle::Redlock;
 use crate::holders::Holders;
+use crate::lock::budget::{fail, spend_budget};
 use crate::lock::client::Client;
 use crate::lock::connect::connect_all;
 use crate::quorum::node::{ChangeOutcome, Mode};
@@ -60,7 +62,10 @@ impl Redlock {
     ) -> impl Future<Output = Result<Vec<(String, NodeStatus)>, Error>> + use<> {
         let this = self.clone();
         async move {
-            connect_all(&this.client).await?;
+            connect_all(&this.client).or_else(fail).await?;
+            if !this.has_quorum() {
+                spend_budget().await;
+            }
             Ok(this.nodes())
         }
     }
@@ -136,7 +141,7 @@ impl Redlock {
     ) -> impl Future<Output = Result<Holders, Error>> + 'static {
         let client = Arc::clone(&self.client);
         let resources = resources.into();
-        async move { client.holders(resources).await }
+        async move { client.holders(resources).or_else(fail).await }
     }
 
     /// Ends the quarantine of brand-new servers, so that they grant locks right away.

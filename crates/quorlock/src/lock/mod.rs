@@ -12,6 +12,7 @@
 
 pub(crate) mod acquire;
 mod algorithm;
+pub(crate) mod budget;
 pub(crate) mod client;
 pub(crate) mod connect;
 pub(crate) mod guard;

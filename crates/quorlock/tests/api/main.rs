@@ -11,5 +11,6 @@ mod manual;
 #[cfg(feature = "schedule")]
 mod schedule;
 mod work;
+mod yielding;
 // This is a link to a file of the test kit, on which the library cannot depend.
 pub mod scale;

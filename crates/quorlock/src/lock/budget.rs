@@ -1,0 +1,42 @@
+//! Keeps a loop that retries a failed call from blocking its thread.
+//!
+//! A call fails without waiting if the nodes are down or the handle is closed. A loop of such calls
+//! would keep all other tasks from running, including the one that reconnects.
+
+use std::future::poll_fn;
+use std::mem::replace;
+use std::task::{Context, Poll, Waker};
+
+use tokio::task::coop::{has_budget_remaining, poll_proceed};
+
+use crate::error::Error;
+
+/// Returns `error` after [`spend_budget`].
+pub(crate) async fn fail<T>(error: Error) -> Result<T, Error> {
+    // A forked child must not drive its parent's runtime, and `Held` follows a reply from a server.
+    if !matches!(error, Error::Forked | Error::Held { .. }) {
+        spend_budget().await;
+    }
+    Err(error)
+}
+
+/// Spends a unit of tokio's cooperative budget, or yields once instead of spending the last one.
+///
+/// `consume_budget` would use up the budget. That stalls every `select!` of the task, so `join_all`
+/// would poll all of its calls to finish 128 of them.
+pub(crate) async fn spend_budget() {
+    match poll_proceed(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(unit) if has_budget_remaining() => return unit.made_progress(),
+        _ => {}
+    }
+    // tokio's `yield_now` would never end under another executor's `block_on` inside a task.
+    let mut has_yielded = false;
+    poll_fn(|cx| {
+        if replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
