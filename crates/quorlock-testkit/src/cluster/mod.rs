@@ -292,8 +292,8 @@ impl ClusterBuilder {
 
     /// Starts the nodes and waits until all of them respond.
     ///
-    /// If too many clusters are in use, this first waits for one to be dropped. If the container
-    /// engine has no free network, it waits up to five minutes for one.
+    /// If too many clusters are in use, this first waits for one to be dropped. If other tests
+    /// are using the container engine's last networks, it waits up to five minutes for one.
     ///
     /// # Errors
     ///

@@ -23,8 +23,8 @@ impl Backend {
     ///
     /// Returns [`Error::UnknownBackend`] if the value is invalid, and [`Error::BackendUnavailable`]
     /// if the requested backend cannot run on this machine. An explicit choice never falls back to
-    /// another backend. Neither does `auto` if the container engine works but no network becomes
-    /// free, which returns [`Error::Engine`].
+    /// another backend. Neither does `auto` if other tests keep using the container engine's last
+    /// networks, which returns [`Error::Engine`].
     pub async fn from_env() -> Result<Self, Error> {
         static CHOSEN: OnceCell<Backend> = OnceCell::const_new();
         let choosing = async || Self::named(&std::env::var(VARIABLE).unwrap_or_default()).await;
@@ -62,7 +62,7 @@ impl Backend {
     ///
     /// Returns [`Error::BackendUnavailable`], which names the missing program or the first step
     /// that failed. Returns [`Error::PausedTime`] for real servers if tokio's time is paused, and
-    /// [`Error::Engine`] if the container engine has no free network for five minutes.
+    /// [`Error::Engine`] if other tests use the container engine's last networks for five minutes.
     pub async fn check(self) -> Result<(), Error> {
         static RESULTS: [OnceCell<Result<(), Failure>>; Backend::ALL.len()] =
             [const { OnceCell::const_new() }; Backend::ALL.len()];

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use serde_json::Value;
 
 use super::engine::{run, run_blocking};
-use super::shortage::{Wait, has_no_free_subnet, is_subnet_taken};
+use super::shortage::{Wait, has_no_free_subnet, is_subnet_taken, tests_have_networks};
 use super::sweep::sweep;
 use super::{host, marker};
 use crate::cluster::reaper::Run;
@@ -36,8 +36,9 @@ pub(crate) struct Network {
 impl Network {
     /// Creates a network for `size` containers of `image`.
     ///
-    /// If the engine has no free network, this waits for one. It calls `make_room` between its
-    /// attempts, which should remove the networks that this process can spare, and may block.
+    /// If tests are using the engine's last networks, this waits for one. It calls `make_room`
+    /// between its attempts, which should remove the networks that this process can spare, and may
+    /// block.
     pub(crate) async fn create(image: &str, size: usize, make_room: fn()) -> Result<Self, Error> {
         let publishes_on = configured_address().await;
         let publishes_on = publishes_on.map_err(|reason| Error::BackendUnavailable {
@@ -115,9 +116,18 @@ impl Network {
         while errors.len() < SUBNET_TRIES {
             match self.try_create().await {
                 Ok(subnet) => return Ok(subnet),
-                Err(error) if has_no_free_subnet(&error) => return Err(error),
+                Err(error) if has_no_free_subnet(&error) && tests_have_networks().await => {
+                    return Err(error);
+                }
                 Err(error) => errors.push(error),
             }
+        }
+        // No test had a network to release, so waiting would not help.
+        if errors.iter().all(has_no_free_subnet) {
+            return Err(crate::Backend::Containers.unavailable(
+                "the engine has no free network; remove unused networks, or check whether a VPN's \
+                 routes cover its address pools",
+            ));
         }
         Err(errors.swap_remove(0))
     }

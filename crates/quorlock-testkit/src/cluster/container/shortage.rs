@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::engine::mentions;
+use super::engine::{mentions, run};
+use super::marker::MARKED_LABEL;
 use crate::error::Error;
 
 /// The phrases with which old and new versions of Docker, and Podman, report that every subnet is
@@ -29,7 +30,14 @@ pub(crate) fn is_out_of_networks(error: &Error) -> bool {
     has_no_free_subnet(error) || is_subnet_taken(error)
 }
 
-/// Returns whether `error` means that an immediate retry would fail too.
+/// Returns whether the engine has a network of the test kit that will become free. A dead run's
+/// network may never do so unless it is marked.
+pub(super) async fn tests_have_networks() -> bool {
+    let filter = format!("label={MARKED_LABEL}");
+    run(&["network", "ls", "-q", "--filter", &filter]).await.is_ok_and(|ids| !ids.is_empty())
+}
+
+/// Returns whether `error` means that every subnet is in use.
 pub(super) fn has_no_free_subnet(error: &Error) -> bool {
     mentions(error, &NO_SUBNET_IS_FREE)
 }
@@ -67,8 +75,7 @@ impl Wait {
             if let Error::Engine { output, .. } = &mut error {
                 *output = format!(
                     "no network became free within {MAX_WAIT:?} ({output}); run fewer tests at \
-                     once, remove unused networks, or check whether a VPN's routes cover the \
-                     engine's address pools"
+                     once, or remove unused networks"
                 );
             }
             return Err(error);
