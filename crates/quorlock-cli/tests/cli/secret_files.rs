@@ -120,6 +120,17 @@ fn contents_in_place_of_a_path_are_explained_but_not_printed() {
 }
 
 #[test]
+fn a_lease_in_place_of_a_name_is_refused_but_not_printed() {
+    let host = Host::new();
+    let (lease, token) = host.valid_files().swap_remove(1);
+    for line in [r#"quorlock release --force "$X""#, r#"quorlock status a "$X""#] {
+        let printed = host.output(&format!("{line}; echo $?"), &lease);
+        assert_hides(&printed, &token, line);
+        assert!(printed.starts_with("125\n"), "{line}: {printed}");
+    }
+}
+
+#[test]
 fn a_damaged_file_is_named_but_not_printed() {
     let host = Host::new();
     for (contents, secret) in host.damaged_files() {

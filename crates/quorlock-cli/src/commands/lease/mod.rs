@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use self::file::{Destination, Record, StoredLease};
 use self::origin::{Match, Origin};
 use crate::commands::admin::{ConfirmArgs, force};
+use crate::commands::status::check_not_leases;
 use crate::config::{Config, ConfigArgs, duration, set_some, warn_about_names};
 use crate::failure::{Code, Failure};
 use crate::nodes::{WaitArgs, with_handle, with_progress};
@@ -157,6 +158,7 @@ pub(crate) fn release(config: &ConfigArgs, args: ReleaseArgs) -> Result<(), Fail
     let config = config.resolve()?;
     if let Some(mut names) = args.force {
         names.extend(args.name);
+        check_not_leases(&names)?;
         let [name] = &names[..] else {
             return Err("--force requires exactly one lock name".to_owned().into());
         };
