@@ -193,7 +193,8 @@ async fn export_node(node: &mut Node<'_>, output: &mut Output<'_>) -> Result<(),
             output.add_set(part).await?;
         }
     }
-    Ok(node.check_identity(&identity).await?)
+    node.check_identity(&identity).await?;
+    Ok(())
 }
 
 /// Splits a list into the jobs without a schedule and those with one. An import needs them in this

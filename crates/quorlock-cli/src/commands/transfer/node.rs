@@ -20,6 +20,7 @@ pub(super) struct Node<'a> {
 pub(super) struct Identity {
     process: Vec<u8>,
     intact_since: Option<u64>,
+    pub(super) evicted_keys: Option<u64>,
 }
 
 impl<'a> Node<'a> {
@@ -39,17 +40,17 @@ impl<'a> Node<'a> {
         let keys = scan_keys(self.prefix, &absent);
         let keys: Vec<_> = keys.iter().map(String::as_bytes).collect();
         let reply = self.store.run_script(script, &keys, &[]).await?;
-        let [process, since] = reply.try_into().map_err(|_| self.unexpected_reply())?;
-        Ok(Identity { process, intact_since: number(&since) })
+        let [process, since, evicted] = reply.try_into().map_err(|_| self.unexpected_reply())?;
+        Ok(Identity { process, intact_since: number(&since), evicted_keys: number(&evicted) })
     }
 
-    /// Fails if the node has restarted, failed over or been flushed since it had this identity. A
-    /// scan may then have missed keys, and writes may have been lost.
-    pub(super) async fn check_identity(&self, before: &Identity) -> Result<(), NodeError> {
+    /// Returns the current identity, or fails if the node has restarted, failed over or been flushed
+    /// since `before`. A scan may then have missed keys, and writes may have been lost.
+    pub(super) async fn check_identity(&self, before: &Identity) -> Result<Identity, NodeError> {
         let now = self.identity().await?;
         // The time moves back if another client shortens the quarantine.
         if now.process == before.process && now.intact_since <= before.intact_since {
-            return Ok(());
+            return Ok(now);
         }
         let why = "the node restarted, failed over or was flushed while the records were copied";
         Err(self.store.node_error(NodeErrorKind::Unclear, why))

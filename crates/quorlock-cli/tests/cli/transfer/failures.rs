@@ -37,6 +37,23 @@ fn an_export_needs_a_majority_and_an_import_needs_every_node() {
 }
 
 #[test]
+fn an_import_warns_if_the_server_evicts_keys() {
+    let site = Site::new(1);
+    if site.nodes.are_embedded() {
+        return skip("embedded nodes evict no keys");
+    }
+    site.nodes.enable_eviction();
+    assert_eq!(site.import(VERSION_1, 0), "");
+    let limit = site.nodes.info("used_memory")[0] + (2 << 20);
+    let limit = limit.to_string();
+    site.nodes.query(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]);
+    site.nodes.query(&["CONFIG", "SET", "maxmemory", &limit]);
+    let record = |run| string(&format!("quorlock:done:lock:job {run}"), &"x".repeat(500));
+    let message = site.import(file(&(0..6_000).map(record).collect::<Vec<_>>()), 0);
+    assert!(message.contains("evicted keys during the import"), "{message}");
+}
+
+#[test]
 fn half_of_the_nodes_are_too_few_for_an_export() {
     let site = Site::new(4);
     site.import(VERSION_1, 0);

@@ -3,8 +3,8 @@
 -- KEYS[1]  the key of the membership record, which the library's `join.lua` describes
 -- KEYS[2]  a key that never exists, so that a cluster rejects the script while it migrates the slot
 --
--- Reply: a string that changes with a restart or failover, and the time since which the node has lost
--- no data, which moves forward after a flush.
+-- Reply: a string that changes with a restart or failover; the time since which the node has lost no
+-- data, which moves forward after a flush; and the number of keys that the server has evicted.
 
 local record = redis.call('GET', KEYS[1]) or ''
 local process, since, epoch = string.match(record, '^%d+ (%S+) (%d+) %d+ %S+(.*)$')
@@ -16,4 +16,4 @@ local function field(section, name)
 end
 
 local parts = { process or '', epoch or '', field('server', 'run_id'), field('replication', 'master_replid') }
-return { table.concat(parts, ' '), since or '' }
+return { table.concat(parts, ' '), since or '', field('stats', 'evicted_keys') }
