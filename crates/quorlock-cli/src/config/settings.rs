@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{PathBuf, is_separator};
 
 use quorlock::InvalidInput;
 use quorlock::tools::{Address, parse_addresses};
@@ -216,6 +216,15 @@ impl Settings {
                 (Some(rest), Some(home)) => home.join(rest),
                 _ => directory.join(value),
             };
+            let may_be_password = PASSWORD_FILES.contains(&name) && !value.contains(is_separator);
+            if may_be_password
+                && self.contents(name).is_none()
+                && path.try_exists().is_ok_and(|it| !it)
+            {
+                let why = "the named file does not exist, and is not shown in case its name is the \
+                           password; use an absolute path";
+                return Err(why.to_owned());
+            }
             // The supervisor may have a different working directory.
             std::path::absolute(path).map_err(|error| error.to_string())
         })

@@ -324,7 +324,7 @@ fn an_error_names_the_line_and_what_was_expected() {
         ("node_names = 'a, b'", "`node_names`: found 2 names for 3 nodes"),
         ("node_names = 'a, a, b'", "`node_names`: "),
         ("prefix = 'quorlock:'", "`prefix`: "),
-        ("password_file = 'missing'", "`password_file`: cannot read ~/.config/missing: "),
+        ("password_file = 'no/file'", "`password_file`: cannot read ~/.config/no/file: "),
     ] {
         let error = error_for_line(line);
         assert!(error.contains(part), "{line}: {error}");

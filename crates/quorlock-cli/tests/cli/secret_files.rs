@@ -113,7 +113,11 @@ fn contents_in_place_of_a_path_are_explained_but_not_printed() {
         for line in READERS.into_iter().chain(WRITERS) {
             let printed = host.output(line, &contents);
             assert_hides(&printed, &secret, line);
-            let causes = ["looks like a file's contents", "a URL is in the wrong place"];
+            let causes = [
+                "looks like a file's contents",
+                "a URL is in the wrong place",
+                "is not shown in case",
+            ];
             assert!(causes.iter().any(|cause| printed.contains(cause)), "{line}: {printed}");
         }
     }
@@ -150,6 +154,14 @@ fn a_missing_file_is_named() {
     for line in READERS.into_iter().chain(WRITERS) {
         let printed = host.output(line, "secrets/client.key");
         assert!(printed.contains("secrets/client.key"), "{line}: {printed}");
+    }
+}
+
+#[test]
+fn a_password_in_place_of_its_file_is_not_printed() {
+    let host = Host::new();
+    for line in READERS.into_iter().filter(|line| line.contains("PASSWORD_FILE")) {
+        assert_hides(&host.output(line, PASSWORD), PASSWORD, line);
     }
 }
 
