@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use quorlock::tools::Address;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 use crate::config::settings::{
     PasswordSettings, SENTINEL_PASSWORD, SERVER_PASSWORD, SettingError, Settings,
 };
 use crate::one_shot::is_stream;
 use crate::text_file::read;
+use crate::threads::run_blocking;
 
 /// Looks up an environment variable.
 pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Result<Option<String>, String>;
@@ -63,7 +63,6 @@ impl Login {
                  credentials in its URL";
             return Err(SettingError::at(source, why));
         }
-        password.read().map_err(|why| SettingError::at(source, why))?;
         Ok(Some(Self { user, password }))
     }
 }
@@ -73,8 +72,11 @@ impl Login {
 pub(crate) enum Password {
     Text(String),
     /// A file that is reread for each connection, because the password may be rotated while a lock
-    /// is held.
-    File(PathBuf),
+    /// is held. `first` is the password that it contained at startup.
+    File {
+        path: PathBuf,
+        first: String,
+    },
 }
 
 impl Password {
@@ -93,7 +95,6 @@ impl Password {
         if nodes.iter().any(Address::has_sentinel_password) {
             return Err(SettingError::at(source, ALSO_IN_URL));
         }
-        password.read().map_err(|why| SettingError::at(source, why))?;
         Ok(Some(password))
     }
 
@@ -110,7 +111,7 @@ impl Password {
         };
         let from_file = |path: PathBuf| match settings.contents(names.file) {
             Some(text) => password_in(text, &path).map(Self::Text),
-            None => Ok(Self::File(path)),
+            None => password_in(&read(&path)?, &path).map(|first| Self::File { path, first }),
         };
         let source = |name| source_of(settings, name);
         let file = settings.path(names.file)?.map(from_file).transpose();
@@ -136,19 +137,21 @@ impl Password {
     pub(crate) fn read(&self) -> Result<String, String> {
         match self {
             Self::Text(password) => Ok(password.clone()),
-            Self::File(path) if is_stream(path) => {
+            Self::File { path, .. } if is_stream(path) => {
                 Err(format!("{} is no longer a regular file", path.display()))
             }
-            Self::File(path) => password_in(&read(path)?, path),
+            Self::File { path, .. } => password_in(&read(path)?, path),
         }
     }
 
     /// Like [`read`](Self::read), but a stalled file system does not block signals or renewals.
     pub(crate) async fn fetch(self) -> Result<String, Box<dyn Error + Send + Sync>> {
-        match self {
-            Self::Text(password) => Ok(password),
-            Self::File(_) => Ok(spawn_blocking(move || self.read()).await??),
-        }
+        let first = match &self {
+            Self::Text(password) => return Ok(password.clone()),
+            Self::File { first, .. } => first.clone(),
+        };
+        // The command may have used up the threads that this process is allowed to start.
+        Ok(run_blocking(move || self.read()).await.unwrap_or(Ok(first))?)
     }
 }
 
