@@ -21,8 +21,10 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A client has lost a lock. Check what it did afterward.
-      - alert: QuorlockNoLocks   # more attempts fail than succeed
-        expr: sum by (instance) (rate(quorlock_acquire_failures_total[5m])) > sum by (instance) (rate(quorlock_acquired_total[5m]))
+      - alert: QuorlockNoLocks   # more attempts fail than succeed, unless nearly all are just denied
+        expr: |
+          sum by (instance) (rate(quorlock_acquire_failures_total[5m])) > sum by (instance) (rate(quorlock_acquired_total[5m]))
+          unless sum by (instance) (rate(quorlock_denied_total[5m])) > 10 * sum by (instance) (rate(quorlock_acquire_failures_total[5m]))
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -48,6 +48,35 @@ tests:
             exp_annotations:
               summary: New locks are failing, or will if one more node fails. Run `quorlock status`.
 
+  - name: a standby pages for lasting failures, but not for a brief stall
+    interval: 1m
+    input_series:
+      - {series: 'quorlock_acquired_total{instance="app"}', values: 0x40}
+      - {series: 'quorlock_denied_total{instance="app"}', values: 0+20x20 400x19}
+      - {series: 'quorlock_acquire_failures_total{instance="app",reason="no_quorum"}', values: 0x9 3x10 63+60x19}
+    alert_rule_test:
+      - {eval_time: 13m, alertname: QuorlockNoLocks, exp_alerts: []}
+      - eval_time: 25m
+        alertname: QuorlockNoLocks
+        exp_alerts:
+          - exp_labels: {instance: app, severity: critical}
+            exp_annotations:
+              summary: Most lock attempts of app fail. Run `quorlock doctor`.
+
+  - name: a key without an expiry pages, although every failure is also a denial
+    interval: 1m
+    input_series:
+      - {series: 'quorlock_acquired_total{instance="app"}', values: 0x20}
+      - {series: 'quorlock_denied_total{instance="app"}', values: 0+61x20}
+      - {series: 'quorlock_acquire_failures_total{instance="app",reason="no_quorum"}', values: 0+60x20}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuorlockNoLocks
+        exp_alerts:
+          - exp_labels: {instance: app, severity: critical}
+            exp_annotations:
+              summary: Most lock attempts of app fail. Run `quorlock doctor`.
+
   - name: an overload of a fleet is one alert, which ends by itself
     interval: 1m
     input_series:
