@@ -88,6 +88,22 @@ impl Backing {
         (!self.is_quorum(nodes)).then_some(nodes)
     }
 
+    /// Returns whether a quorum has granted `lock_value` under `resource`. A node in `emptied` has
+    /// lost its data, so it counts only if it stored the key before that.
+    pub(crate) fn is_granted(
+        &self,
+        resource: &str,
+        lock_value: &str,
+        emptied: &BTreeSet<usize>,
+    ) -> bool {
+        let forgotten = lock(&self.forgotten);
+        self.is_quorum(self.count(resource, lock_value, |node| {
+            let lost = forgotten.get(&node).into_iter().flatten().map(|(_, key)| key.clone());
+            let stored = if emptied.contains(&node) { Vec::new() } else { self.world.keys(node) };
+            lost.chain(stored).collect()
+        }))
+    }
+
     /// Returns whether a quorum of voting nodes stores `lock_value` under `resource`.
     pub(crate) fn holding(&self, resource: &str, lock_value: &str) -> Holding {
         let (forgotten, repaired) = (lock(&self.forgotten), lock(&self.repaired));
