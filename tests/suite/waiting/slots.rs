@@ -87,9 +87,10 @@ async fn with_a_slot_always_free_calls_settle_on_one_round_trip() {
 #[tokio::test(start_paused = true)]
 async fn g10_a_call_prefers_a_slot_that_stays_free_to_those_that_others_keep_retaking() {
     let names = slots(32);
-    // The call picks its slots at random, so it may be lucky once.
+    // The call picks its slots at random, so it may be lucky once. On new nodes, every handle would
+    // get the same seed.
+    let (nodes, ..) = pipes(1);
     for _ in 0..10 {
-        let (nodes, ..) = pipes(1);
         let handles = clients(1, &nodes, ROUND_TRIP).await;
         let set = |name: &str| drop(nodes[0].run(&["SET", name, "somebody", "PX", "60000"]));
         names.iter().for_each(|name| set(name));
