@@ -11,8 +11,14 @@
 //! | `success` | The latest run that has succeeded, if any, in the same form as `run` |
 //! | `reported` | The due time up to which missed runs have been reported since the last attempt, if any |
 //!
+//! With `run`, a new instance with the same schedule can resume that run, and check every run since.
+//! `attempts` makes `max_attempts` apply to all instances together, and `deaths` lets them delay
+//! taking over work that keeps killing its process. An edited schedule cannot go back before
+//! `success`, even after a later failure, and `reported` keeps later deployments from repeating a
+//! report. An instance reads the record when it starts, and whenever it has the lock.
+//!
 //! The record is advisory. A job runs if it is missing or unusable, and only a completion record proves
-//! a success.
+//! a success. A run is therefore skipped as obsolete only once such a record confirms the later one.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

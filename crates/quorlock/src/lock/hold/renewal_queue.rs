@@ -8,6 +8,9 @@
 //! and the connection task to a free worker, so that a blocked worker cannot stall them. Acting
 //! only when a renewal is overdue would not be enough, because a worker can also block before the
 //! replies arrive.
+//!
+//! The watchdog acts whenever a lock is due, and otherwise every hundredth of the TTL, within limits
+//! of 5 and 100 ms. It needs a runtime with several workers, and `InMemory` does not use it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -3,6 +3,9 @@
 //!
 //! A reading delays the handover, so the attempts stop only behind one long hold. The age of a call
 //! cannot decide that. In a backlog every call is old, and slow handovers would keep it that way.
+//!
+//! A hold is long once two consecutive readings show the same writer on a quorum. Only calls for one
+//! name with the default `retry` setting make readings.
 
 use std::time::{Duration, Instant};
 

@@ -6,6 +6,8 @@
 //! in the background. Once they have seen one, they ask before each attempt, and defer to an older
 //! call. The claimant may be dead or unable to win, so they defer only briefly.
 //!
+//! Other handles never check, because that would slow down uncontended locks.
+//!
 //! The same check tells a handle that another client has spread the queue.
 
 use std::sync::Arc;

@@ -11,6 +11,7 @@
 //!
 //! Without a queue, each handle has a writer at the front, and their periods need not overlap. A
 //! writer therefore leaves the decision to a much older call that has claimed priority.
+//! Writers that request different sets of names do not coordinate, so readers may then wait longer.
 
 use std::time::{Duration, Instant};
 

@@ -5,6 +5,9 @@
 //!
 //! The timeout and the backoff can together take three seconds, which may be longer than a lock has
 //! left. While renewals are failing, attempts are *urgent* and start at shorter intervals.
+//! While a late reply could still save the lock, overlapping attempts are [`RELAXED_INTERVALS`] such
+//! intervals apart. Once only a new connection can, they are one interval apart, a slow connection
+//! loses its grace period, and no other wait for a reply exceeds the longer spacing.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

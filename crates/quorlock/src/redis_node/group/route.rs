@@ -39,6 +39,7 @@ impl Route {
     }
 
     /// Returns the route to the cluster member that `failure` names, if it is a `MOVED` reply.
+    /// `ASK` is never followed, because two members would then serve the locks' slot.
     /// A group follows no redirection, because only its witnesses decide where requests go.
     ///
     /// The member's certificate must match the URL's name. Managed services announce IP addresses

@@ -23,6 +23,9 @@ const MEMORY_SPAN: Duration = Duration::from_secs(20);
 /// When a sentinel switches to a new primary, it discards the `run_id` and does not read it again
 /// for up to ten seconds. Locks with a short TTL would be lost in that time. The client therefore
 /// uses the ID that the same sentinel has just listed for the replica at that address.
+///
+/// An ID is used only in a later epoch. In particular, it is not reused after `SENTINEL RESET`,
+/// because the sentinel may have named another server at the same address since its last answer.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     /// When the answer arrived, and its epoch.

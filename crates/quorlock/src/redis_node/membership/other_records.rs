@@ -6,6 +6,9 @@
 //! The reads use each connection as soon as it has logged in. Waiting for its node check would
 //! deadlock if several nodes lacked a record.
 //!
+//! The wait for the replies is limited, or one dead node would keep a new deployment from starting.
+//! With `quarantine=off`, it starts from the lower bound of [`USUAL_WAIT`], whatever the timeout.
+//!
 //! A record is permanent, so one missed conflict would be enough. The handle therefore remembers a
 //! conflict until that node replies without it.
 
