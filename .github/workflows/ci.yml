@@ -27,7 +27,7 @@ jobs:
       matrix:
         script: [run, deep]
     # Warnings are errors here, so a new compiler must not change the result. The other jobs use
-    # the latest stable release.
+    # the latest stable release. Update this version when you fix a newer version's warnings.
     env:
       RUSTUP_TOOLCHAIN: 1.95.0
     steps:

@@ -1,6 +1,9 @@
 //! Benchmarks quorlock against other Redlock implementations, etcd and PostgreSQL.
 //!
 //! `quorlock-bench --help` describes the contenders and the method.
+//!
+//! `.ci/run` only lints this crate, with its default features. After a change, run
+//! `.ci/release bench-build bench`, which also checks the etcd and PostgreSQL clients, and runs the tests.
 
 mod child;
 mod contender;

@@ -12,7 +12,7 @@ use crate::rules::{Certify, Joined, Quarantine, Rules, World};
 pub struct Variant {
     /// The name that selects the variant on the command line.
     pub name: &'static str,
-    /// A one-line description, which also appears in the README.
+    /// A one-line description, which `model list` prints.
     pub description: &'static str,
     /// The bounds of the search.
     pub world: World,

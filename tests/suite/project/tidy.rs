@@ -12,7 +12,8 @@ mod source;
 use self::imports::Imports;
 use self::source::{Source, under};
 
-/// The library's modules, lowest layer first.
+/// The library's modules, lowest layer first. Keep the source map in
+/// `docs/internals/how-it-works.md` in step with this list.
 const LAYERS: &[&[&str]] = &[
     &["runtime"],
     &["error", "holders", "resources"],

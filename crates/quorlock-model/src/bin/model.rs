@@ -14,7 +14,7 @@ property. A variant that breaks a rule or an assumption must violate a specific
 property. No server or network connection is needed.
 
 Usage:
-  model list             List the variants
+  model list             List the variants, and the property that each must violate
   model check NAME...    Check the named variants and print the shortest counterexamples
   model all [--long]     Check all variants, including the slowest only with --long
   model --help           Print this help
@@ -23,7 +23,7 @@ The exit status is 0 if every variant gives the expected result, and 1 otherwise
 
 The search is limited to 5 nodes, 3 attempts, a TTL of 6 ticks, 2 renewals per
 lease and 3 faults. A Sentinel group or cluster has at most 3 witnesses and 2
-failovers. See crates/quorlock-model/README.md for the properties and results.";
+failovers. See crates/quorlock-model/README.md for the properties and conclusions.";
 
 /// A variant of either model.
 struct Variant {
@@ -40,9 +40,12 @@ fn main() -> ExitCode {
     let all = all_variants();
     match words[..] {
         ["list"] => {
-            for Variant { name, description, size, .. } in all {
+            for Variant { name, description, expected, size, .. } in all {
                 let long = if size == Size::Long { " (long)" } else { "" };
                 println!("{name:26} {description}{long}");
+                if let Expected::Violates(property) = expected {
+                    println!("{:26}   must violate: {property}", "");
+                }
             }
             ExitCode::SUCCESS
         }

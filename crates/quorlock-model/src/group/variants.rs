@@ -11,7 +11,7 @@ use crate::variants::{Expected, Size};
 pub struct Variant {
     /// The name that selects the variant on the command line.
     pub name: &'static str,
-    /// A one-line description, which also appears in the README.
+    /// A one-line description, which `model list` prints.
     pub description: &'static str,
     /// The world and the rules.
     pub model: GroupModel,

@@ -1,4 +1,7 @@
 //! Parses and compares node addresses, which consist of a server, a database and credentials.
+//!
+//! After a change to the parsing or its errors, run the test kit's `fuzz --target url`, which checks
+//! that no error reveals a password.
 
 #[cfg(feature = "redis-1")]
 mod client;

@@ -3,6 +3,9 @@
 //! A fast path handles the replies that healthy nodes send for lock operations: `+OK`, nil, an
 //! integer, or a short array of integers. Everything else goes to the `redis` crate's parser.
 //! Without the fast path, parsing accounted for a third of the client's instructions.
+//!
+//! After a change, run the test kit's `fuzz --target reply`, which compares the parser with a second
+//! implementation.
 
 use std::io::{self, Read};
 use std::pin::Pin;
