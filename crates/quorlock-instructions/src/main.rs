@@ -57,7 +57,7 @@ fn run() -> Outcome {
     }
     Err(format!(
         "the instruction counts have changed:\n\n{}\n\n{compilers}If this is intended, update \
-         the table in docs/internals/benchmark.md, and update the pins with:\n\n    {RENEW}=1 crates/quorlock-instructions/run\n",
+         the pins with:\n\n    {RENEW}=1 crates/quorlock-instructions/run\n",
         violations.join("\n")
     )
     .into())
