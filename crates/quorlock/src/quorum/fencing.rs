@@ -89,7 +89,7 @@ impl Counters {
     }
 }
 
-/// A number that increases with each new holder of a resource (G2, fencing order).
+/// A number that increases with each new holder of a resource.
 ///
 /// A client can lose its lock without noticing, for example while its process is paused, and then
 /// write to the protected data anyway. To prevent this, send the token with every write, and have
