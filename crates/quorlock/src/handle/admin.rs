@@ -184,7 +184,7 @@ impl Redlock {
     /// ```
     pub fn bootstrap(&self) -> impl Future<Output = Result<(), Error>> + use<> {
         let client = Arc::clone(&self.client);
-        async move { bootstrap(&client).await }
+        async move { bootstrap(&client).or_else(fail).await }
     }
 
     /// Returns `true` if all nodes are new, so that [`bootstrap`](Self::bootstrap) would end their
@@ -255,9 +255,15 @@ impl Redlock {
         let found = self.client.nodes.list.iter().find(|found| **found.name() == *node);
         let down = |why: String| Err(Failure::with_source(NodeErrorKind::Down, why));
         let reply = match (self.client.check_open(), found) {
-            (Err(error), _) => down(error.to_string()),
+            (Err(error), _) => fail(error).await.or_else(|error| down(error.to_string())),
             (Ok(()), None) => down("this handle has no node with that name".to_owned()),
-            (Ok(()), Some(node)) => node.raw_command(command).await,
+            (Ok(()), Some(node)) => {
+                let reply = node.raw_command(command).await;
+                if reply.is_err() {
+                    spend_budget().await;
+                }
+                reply
+            }
         };
         reply.map_err(|failure| NodeError::new(&node.into(), failure))
     }

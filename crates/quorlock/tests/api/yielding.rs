@@ -39,6 +39,8 @@ async fn a_loop_of_failing_calls_lets_other_tasks_run() {
         let memory = InMemory::new();
         let redlock = memory.builder().wait_for(Duration::ZERO).build().unwrap();
         let guard = redlock.lock("held").await.unwrap();
+        let lease = redlock.lock("leased").await.unwrap().into_lease().unwrap();
+        let (node, _) = redlock.nodes().remove(0);
         if is_closed {
             drop(redlock.close(Duration::ZERO).await);
         }
@@ -58,6 +60,10 @@ async fn a_loop_of_failing_calls_lets_other_tasks_run() {
             redlock.successes("a", ["1"]),
             redlock.holders("a"),
             redlock.connect(),
+            redlock.forget_job("a"),
+            redlock.resume_lease(&lease),
+            redlock.release_lease(&lease),
+            redlock.raw_command(&node, &["PING"]),
             timeout(Duration::from_millis(1), redlock.lead("a", |_| async {})),
         ];
         assert_eq!(blocking, [""; 0], "closed: {is_closed}");
