@@ -9,6 +9,7 @@ mod faults;
 mod fencing;
 mod groups;
 mod healthy;
+mod host;
 mod membership;
 mod project;
 mod readers;

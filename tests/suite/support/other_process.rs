@@ -43,12 +43,19 @@ impl OtherProcess {
         // A short TTL implies a request timeout that a busy machine misses. The library caps this one
         // at a third of the TTL, and `options` can override it.
         let generous_timeout = ["--time-limit", &BOUND.as_millis().to_string()];
-        let mut child = Command::new(words[0])
+        let mut command = std::process::Command::new(words[0]);
+        command
             .args(&words[1..])
             .args(urls)
             .args(scaled(&generous_timeout[..], &[]))
             .args(options.iter().flat_map(|(option, value)| [option, value]))
-            .args(["--max-ttl", &MAX_TTL.as_millis().to_string()])
+            .args(["--max-ttl", &MAX_TTL.as_millis().to_string()]);
+        Self::spawn(command)
+    }
+
+    /// Starts any program that reads and prints lines.
+    pub(crate) fn spawn(command: std::process::Command) -> Self {
+        let mut child = Command::from(command)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
