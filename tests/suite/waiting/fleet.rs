@@ -10,7 +10,7 @@ use quorlock::seam::overload_polls;
 use quorlock::{Error, Guard, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::simulation::Dice;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{MAX_TTL, MS, pipes};
 
@@ -220,4 +220,49 @@ async fn the_polls_of_fenced_locks_behind_long_holds_do_not_sustain_an_overload(
         earlier_polls = polls();
         sleep(2 * SECOND).await;
     }
+}
+
+/// The queued calls must not make attempts during the stall. The servers would have to execute all
+/// of those and their rollbacks afterward, so the next attempts would time out too.
+#[tokio::test(start_paused = true)]
+async fn g7_small_servers_recover_from_a_brief_stall_although_800_calls_are_queued() {
+    let (nodes, ..) = pipes(3);
+    for node in &nodes {
+        node.add_native_delete("delex");
+        node.limit_capacity(Duration::from_micros(250), Duration::from_micros(2_200));
+    }
+    let bystander = connect(&nodes, 10 * SECOND).await;
+    let leader = bystander.lock("leader").await.unwrap();
+    let mut handles = Vec::new();
+    for _ in 0..8 {
+        let redlock = connect(&nodes, 10 * SECOND).await;
+        // Let the handle measure the round trip of the idle servers.
+        redlock.lock("first").run(async {}).await.unwrap();
+        handles.push(redlock);
+    }
+    let mut dice = Dice::new(1, "starts");
+    for redlock in &handles {
+        for _ in 0..100 {
+            let redlock = redlock.clone();
+            let start = dice.millis(0, 500);
+            tokio::spawn(async move {
+                sleep(start).await;
+                while let Ok(_guard) = redlock.lock("popular").await {
+                    sleep(100 * MS).await;
+                }
+            });
+        }
+    }
+    sleep(1_500 * MS).await;
+    nodes.iter().for_each(EmbeddedNode::pause);
+    sleep(2 * SECOND).await;
+    nodes.iter().for_each(EmbeddedNode::resume);
+
+    for number in 0..30 {
+        let call = bystander.lock(format!("free{number}")).run(async {});
+        let result = timeout(3 * SECOND, call).await;
+        assert!(matches!(result, Ok(Ok(()))), "call {number} after the stall: {result:?}");
+        sleep(200 * MS).await;
+    }
+    assert!(leader.is_valid(), "a held lock was lost");
 }

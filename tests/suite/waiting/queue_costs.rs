@@ -1,7 +1,9 @@
 //! Tests what a long queue of calls costs while there is no quorum.
 //!
-//! Thousands of calls that each retried would keep a worker thread too busy to reconnect. Paused time
-//! cannot show that overload, so these tests count the work that causes it.
+//! If each queued call made attempts, those attempts and their rollbacks would keep small servers
+//! from recovering, as a test in `fleet.rs` shows. The limit on retries does not prevent that,
+//! because it applies only to the retries within one handle. These tests count the work that causes
+//! such an overload.
 
 #![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
 
