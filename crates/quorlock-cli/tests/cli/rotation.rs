@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{PipeWriter, pipe};
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use tokio::net::TcpListener;
 
 use crate::environment::cli;
 use crate::support::{Started, until};
+use crate::thread_limit::without_threads;
 use crate::tls_proxy::TlsProxy;
 
 /// A run-once job, which cannot exit until it has reached the node to record its success.
@@ -23,8 +25,11 @@ struct Job {
 impl Job {
     /// Starts the job. Each file in `files` is named after the variable that must refer to it.
     fn start(url: &str, files: &Path) -> Self {
+        Self::start_with(&mut cli(), url, files)
+    }
+
+    fn start_with(command: &mut Command, url: &str, files: &Path) -> Self {
         let (reader, input) = pipe().unwrap();
-        let mut command = cli();
         command.args([
             "run",
             "--ttl",
@@ -41,7 +46,7 @@ impl Job {
         for file in fs::read_dir(files).unwrap().map(Result::unwrap) {
             command.env(file.file_name(), file.path());
         }
-        let run = Started::new(&mut command);
+        let run = Started::new(command);
         assert_eq!(run.line(), "held");
         Self { run, input }
     }
@@ -80,6 +85,23 @@ async fn the_password_and_the_tls_files_are_reread() {
     old_proxy.abort();
     old_proxy.await.unwrap_err();
     issue_credentials("new");
+    let connections = node.accepted();
+    nodes.proxy(0).reset();
+    until("the job reconnects", || (node.accepted() > connections).then_some(()));
+    job.assert_succeeds();
+    assert!(node.keys().contains(&"quorlock:done:a 1".to_owned()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_reconnects_with_its_first_password_if_no_thread_can_reread_the_file() {
+    let nodes = Cluster::builder(1).backend(Backend::Embedded).proxied().start().await.unwrap();
+    let node = nodes.node(0).embedded().unwrap();
+    node.set_password(Some("secret"));
+    let files = tempfile::tempdir().unwrap();
+    fs::write(files.path().join("QUORLOCK_PASSWORD_FILE"), "secret\n").unwrap();
+    let url = format!("{}?quarantine=off", nodes.urls()[0]);
+    let job = Job::start_with(without_threads(&mut cli()), &url, files.path());
+
     let connections = node.accepted();
     nodes.proxy(0).reset();
     until("the job reconnects", || (node.accepted() > connections).then_some(()));

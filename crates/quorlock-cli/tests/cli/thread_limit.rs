@@ -7,9 +7,13 @@ use nix::pty::openpty;
 
 use crate::support::{Nodes, text};
 
-fn run_without_threads(command: &mut Command) -> Output {
+pub(crate) fn without_threads(command: &mut Command) -> &mut Command {
     // Unlike a process limit, a stack that cannot be allocated also affects root.
-    command.env("RUST_MIN_STACK", (usize::MAX / 2).to_string()).output().unwrap()
+    command.env("RUST_MIN_STACK", (usize::MAX / 2).to_string())
+}
+
+fn run_without_threads(command: &mut Command) -> Output {
+    without_threads(command).output().unwrap()
 }
 
 #[test]
