@@ -25,7 +25,8 @@ use crate::runtime::lock;
 /// | `DEBUG` | All other events |
 ///
 /// While the subscriber blocks, the handle cannot renew its locks, so give it a writer that never
-/// does, such as `tracing_appender::non_blocking`.
+/// does, such as `tracing_appender::non_blocking`. That writer drops lines when its buffer is full,
+/// and logs only while its `WorkerGuard` is alive.
 ///
 /// An unstable node cannot flood the log. After two lines of the same kind about one node, further
 /// ones are logged at `DEBUG`. The latest of them is logged at its normal level once they have stopped,
