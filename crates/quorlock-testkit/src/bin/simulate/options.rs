@@ -60,7 +60,7 @@ pub(crate) struct Options {
     /// Set the number of locks that each task tries to acquire
     #[arg(long)]
     deals: Option<NonZeroUsize>,
-    /// Run only the episodes that check groups, races, and the order and progress of waiters, for every seed
+    /// Run only the episodes that check groups, addresses, races, and the order and progress of waiters, for every seed
     #[arg(long)]
     pub(crate) episodes: bool,
     /// Run every seed twice, and fail if the two runs differ

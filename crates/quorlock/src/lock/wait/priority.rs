@@ -6,7 +6,8 @@
 //! in the background. Once they have seen one, they ask before each attempt, and defer to an older
 //! call. The claimant may be dead or unable to win, so they defer only briefly.
 //!
-//! Other handles never check, because that would slow down uncontended locks.
+//! A handle also checks when it retakes a lock after a long hold (`quorum/retakes.rs`). Other
+//! handles never check, because that would slow down uncontended locks.
 //!
 //! The same check tells a handle that another client has spread the queue.
 

@@ -1,4 +1,7 @@
 //! Converts a server's raw responses into [`Reply`] values and classifies its errors.
+//!
+//! After a change, run the test kit's `fuzz --target reply`, which compares the parser with a second
+//! implementation in `crates/quorlock-testkit/src/fuzz/reply.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -384,7 +387,8 @@ pub(crate) fn is_temporary(error: &RedisError) -> bool {
 }
 
 /// Fails if the server has refused a command only for now. Call this before taking an error to mean
-/// that the server lacks the command, or that the user lacks the permission.
+/// that the server lacks the command, or that the user lacks the permission. The client keeps those
+/// answers, so it must not mistake a temporary refusal, such as `BUSY` or `LOADING`, for either.
 pub(crate) fn fail_if_temporary(reply: &RedisResult<Value>) -> Result<(), Failure> {
     match reply {
         Err(error) if is_temporary(error) => Err(check_failure(error.clone())),
