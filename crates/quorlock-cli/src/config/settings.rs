@@ -217,11 +217,8 @@ impl Settings {
                 _ => directory.join(value),
             };
             let may_be_password = PASSWORD_FILES.contains(&name) && !value.contains(is_separator);
-            if may_be_password
-                && self.contents(name).is_none()
-                && path.try_exists().is_ok_and(|it| !it)
-            {
-                let why = "the named file does not exist, and is not shown in case its name is the \
+            if may_be_password && self.contents(name).is_none() && !path.exists() {
+                let why = "the named file cannot be found, and is not shown in case its name is the \
                            password; use an absolute path";
                 return Err(why.to_owned());
             }

@@ -127,10 +127,12 @@ fn contents_in_place_of_a_path_are_explained_but_not_printed() {
 fn a_lease_in_place_of_a_name_is_refused_but_not_printed() {
     let host = Host::new();
     let (lease, token) = host.valid_files().swap_remove(1);
-    for line in [r#"quorlock release --force "$X""#, r#"quorlock status a "$X""#] {
-        let printed = host.output(&format!("{line}; echo $?"), &lease);
-        assert_hides(&printed, &token, line);
-        assert!(printed.starts_with("125\n"), "{line}: {printed}");
+    for command in ["release --force", "status a", "jobs a", "history", "history --forget"] {
+        for spelling in [lease.clone(), format!("\u{feff}{lease}\r")] {
+            let printed = host.output(&format!(r#"quorlock {command} "$X"; echo $?"#), &spelling);
+            assert_hides(&printed, &token, command);
+            assert!(printed.starts_with("125\n"), "{command}: {printed}");
+        }
     }
 }
 
@@ -160,8 +162,12 @@ fn a_missing_file_is_named() {
 #[test]
 fn a_password_in_place_of_its_file_is_not_printed() {
     let host = Host::new();
+    // This lookup fails with another error than "not found", as in a directory without permission.
+    std::os::unix::fs::symlink("opensesame", host.directory.path().join("opensesame")).unwrap();
     for line in READERS.into_iter().filter(|line| line.contains("PASSWORD_FILE")) {
-        assert_hides(&host.output(line, PASSWORD), PASSWORD, line);
+        for password in [PASSWORD, "opensesame"] {
+            assert_hides(&host.output(line, password), password, line);
+        }
     }
 }
 
