@@ -190,3 +190,16 @@ async fn a_handle_keeps_choosing_the_lock_that_it_has_released() {
     let first = redlock.any_of(["a", "b", "c"]).await.unwrap().resources().clone();
     assert_eq!(*redlock.any_of(["a", "b", "c"]).await.unwrap().resources(), first);
 }
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_chosen_lock_covers_all_of_its_names() {
+    let (nodes, net, _) = pipes(3);
+    let redlock = handle(&nodes, &net);
+    let locks = [["a", "b"], ["c", "d"]];
+    let _first = redlock.any_of(locks).await.unwrap();
+    let _second = redlock.try_any_of(locks).await.unwrap().expect("the other lock is free");
+    let rival = handle(&nodes, &net);
+    for name in locks.concat() {
+        assert!(rival.try_lock(name).await.unwrap().is_none(), "{name} has two holders");
+    }
+}

@@ -128,7 +128,8 @@ async fn a_handle_that_waives_the_quarantine_does_not_spend_its_timeout_on_a_fro
     net.relay(&nodes[2].name()).slow(MS);
     let urls = nodes.iter().map(|node| node.url() + "?quarantine=off");
     let builder = Redlock::builder(urls).ttl(TTL).max_ttl(MAX_TTL).connector(Arc::new(net));
-    let redlock = builder.build().unwrap();
+    // With a longer request timeout, the handshake's allowance would outlast the wait for the frozen node.
+    let redlock = builder.time_limit(10 * MS).build().unwrap();
     drop(timeout(700 * MS, redlock.connect()).await);
     assert!(redlock.lock("r").wait_for(100 * MS).await.unwrap().is_valid());
 }

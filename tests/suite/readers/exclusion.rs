@@ -309,3 +309,30 @@ async fn a_dropped_read_request_leaves_no_key() {
         assert_eq!(left, 0, "after {polls} polls");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn g1_restarted_nodes_admit_no_reader_beside_the_writer_that_they_forgot() {
+    let (nodes, net, _) = pipes(3);
+    let writing = handle(&nodes, &net).lock("r").await.unwrap();
+    nodes.iter().for_each(|node| node.bounce().unwrap());
+    let refused = handle(&nodes, &net).try_read("r").await;
+    assert!(writing.is_valid());
+    assert!(matches!(refused, Err(Error::Quarantined { .. })), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_reader_does_not_count_grants_from_nodes_that_were_flushed_just_before() {
+    let (nodes, net, _) = pipes(3);
+    for node in &nodes {
+        net.relay(&node.name()).slow(5 * MS);
+        node.run(&["SET", "r", "a writer", "PX", "60000"]);
+    }
+    let reader = handle(&nodes, &net);
+    assert!(reader.try_read("r").await.unwrap().is_none());
+    sleep(100 * MS).await;
+
+    // The request is sent before the notification of the flush arrives.
+    nodes.iter().for_each(EmbeddedNode::wipe);
+    let refused = reader.try_read("r").await;
+    assert!(refused.is_err(), "{refused:?}");
+}
