@@ -1,7 +1,8 @@
 //! Decides whether a lock key may remain on a node after all faults have ended (G4).
 //!
 //! Each exemption requires evidence about the key's own lock value. A fault on a node never excuses
-//! the node's other keys.
+//! the node's other keys. If a key's release never reached the node, only the death of its client
+//! excuses that key.
 
 use super::exemption::Exemption;
 use crate::embedded::Release;

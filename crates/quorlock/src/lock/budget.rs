@@ -13,7 +13,8 @@ use crate::error::Error;
 
 /// Returns `error` after [`spend_budget`].
 pub(crate) async fn fail<T>(error: Error) -> Result<T, Error> {
-    // A forked child must not drive its parent's runtime, and `Held` follows a reply from a server.
+    // A forked child must not drive its parent's runtime. `Held` follows a reply from a server, so
+    // that call has already yielded.
     if !matches!(error, Error::Forked | Error::Held { .. }) {
         spend_budget().await;
     }
@@ -22,11 +23,13 @@ pub(crate) async fn fail<T>(error: Error) -> Result<T, Error> {
 
 /// Spends a unit of tokio's cooperative budget, or yields once instead of spending the last one.
 ///
-/// `consume_budget` would use up the budget. That stalls every `select!` of the task, so `join_all`
-/// would poll all of its calls to finish 128 of them.
+/// `consume_budget` would use up the budget, which has 128 units. The `select!` inside each of the
+/// task's other calls would then return `Pending`, so `join_all` would poll all of its calls each
+/// time, and finish only 128.
 pub(crate) async fn spend_budget() {
     match poll_proceed(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(unit) if has_budget_remaining() => return unit.made_progress(),
+        // Dropping the last unit returns it to the budget.
         _ => {}
     }
     // tokio's `yield_now` would never end under another executor's `block_on` inside a task.

@@ -1,4 +1,9 @@
 //! Removes the containers and networks that dead runs have left in the engine.
+//!
+//! A later process removes the containers and networks of a run that has no live marker in two cases:
+//!
+//! - The run's process was on the same machine and in the same PID namespace, and has exited.
+//! - The run was elsewhere, its labels show that it had a marker, and the engine can list the markers.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
