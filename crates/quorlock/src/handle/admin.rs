@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryFutureExt;
 use futures::future::join_all;
 
 use crate::error::{Error, Failure, NodeError, NodeErrorKind};
 use crate::handle::Redlock;
 use crate::holders::Holders;
-use crate::lock::budget::{fail, spend_budget};
+use crate::lock::budget::{spend_budget, spend_budget_on_error};
 use crate::lock::client::Client;
 use crate::lock::connect::connect_all;
 use crate::quorum::node::{ChangeOutcome, Mode};
@@ -62,7 +61,8 @@ impl Redlock {
     ) -> impl Future<Output = Result<Vec<(String, NodeStatus)>, Error>> + use<> {
         let this = self.clone();
         async move {
-            connect_all(&this.client).or_else(fail).await?;
+            let connected = connect_all(&this.client).await;
+            spend_budget_on_error(connected).await?;
             if !this.has_quorum() {
                 spend_budget().await;
             }
@@ -141,7 +141,10 @@ impl Redlock {
     ) -> impl Future<Output = Result<Holders, Error>> + 'static {
         let client = Arc::clone(&self.client);
         let resources = resources.into();
-        async move { client.holders(resources).or_else(fail).await }
+        async move {
+            let holders = client.holders(resources).await;
+            spend_budget_on_error(holders).await
+        }
     }
 
     /// Ends the quarantine of brand-new servers, so that they grant locks right away.
@@ -184,7 +187,10 @@ impl Redlock {
     /// ```
     pub fn bootstrap(&self) -> impl Future<Output = Result<(), Error>> + use<> {
         let client = Arc::clone(&self.client);
-        async move { bootstrap(&client).or_else(fail).await }
+        async move {
+            let result = bootstrap(&client).await;
+            spend_budget_on_error(result).await
+        }
     }
 
     /// Returns `true` if all nodes are new, so that [`bootstrap`](Self::bootstrap) would end their
@@ -254,8 +260,9 @@ impl Redlock {
     ) -> Result<Vec<String>, NodeError> {
         let found = self.client.nodes.list.iter().find(|found| **found.name() == *node);
         let down = |why: String| Err(Failure::with_source(NodeErrorKind::Down, why));
-        let reply = match (self.client.check_open(), found) {
-            (Err(error), _) => fail(error).await.or_else(|error| down(error.to_string())),
+        let open = spend_budget_on_error(self.client.check_open()).await;
+        let reply = match (open, found) {
+            (Err(error), _) => down(error.to_string()),
             (Ok(()), None) => down("this handle has no node with that name".to_owned()),
             (Ok(()), Some(node)) => {
                 let reply = node.raw_command(command).await;

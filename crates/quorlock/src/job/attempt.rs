@@ -6,8 +6,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::TryFutureExt;
-
 use crate::error::{Error, LostReason};
 use crate::handle::Redlock;
 use crate::handle::options::RequestOptions;
@@ -17,7 +15,7 @@ use crate::job::completion::{Success, completion_record_key};
 use crate::job::history::entry::{Ending, Plan};
 use crate::job::history::{History, Recording};
 use crate::job::records::find_success;
-use crate::lock::budget::fail;
+use crate::lock::budget::spend_budget_on_error;
 use crate::lock::client::Client;
 use crate::lock::guard::Guard;
 use crate::observe::Event;
@@ -67,7 +65,8 @@ impl RunRequest {
 
     pub(crate) async fn begin_with(mut self, mut policy: Policy) -> Result<Begun, Error> {
         let redlock = Redlock { client: Arc::clone(&self.client) };
-        Ok(match claim(&redlock, &mut self, &mut policy).or_else(fail).await? {
+        let claimed = claim(&redlock, &mut self, &mut policy).await;
+        Ok(match spend_budget_on_error(claimed).await? {
             Claim::Granted(guard) => Ok((self.start(None), guard)),
             Claim::Skipped(skip) => {
                 self.report_skip(skip);

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryFutureExt;
 use futures::future::try_join_all;
 
 use crate::error::invalid_input::InvalidInput;
@@ -12,7 +11,7 @@ use crate::handle::Redlock;
 use crate::job::completion;
 use crate::job::completion::{Success, completion_record_key, header, record};
 use crate::job::history::{History, Replies};
-use crate::lock::budget::fail;
+use crate::lock::budget::spend_budget_on_error;
 use crate::lock::client::Client;
 use crate::lock::guard::Guard;
 use crate::lock::hold::no_quorum;
@@ -74,7 +73,8 @@ impl Redlock {
             let lookups = run_ids.iter().map(|(key, run_id)| {
                 find_success(&client, &spec, key, run_id, WhenOverloaded::Fail)
             });
-            Ok(try_join_all(lookups).or_else(fail).await?.into_iter().flatten().collect())
+            let found = try_join_all(lookups).await;
+            Ok(spend_budget_on_error(found).await?.into_iter().flatten().collect())
         }
     }
 

@@ -11,14 +11,17 @@ use tokio::task::coop::{has_budget_remaining, poll_proceed};
 
 use crate::error::Error;
 
-/// Returns `error` after [`spend_budget`].
-pub(crate) async fn fail<T>(error: Error) -> Result<T, Error> {
+/// Returns `result`, after [`spend_budget`] if it is an error.
+///
+/// This takes the result instead of wrapping the call's future, because each layer of that future
+/// counts toward the compiler's recursion limit in the caller's `Send` check.
+pub(crate) async fn spend_budget_on_error<T>(result: Result<T, Error>) -> Result<T, Error> {
     // A forked child must not drive its parent's runtime. `Held` follows a reply from a server, so
     // that call has already yielded.
-    if !matches!(error, Error::Forked | Error::Held { .. }) {
+    if !matches!(result, Ok(_) | Err(Error::Forked | Error::Held { .. })) {
         spend_budget().await;
     }
-    Err(error)
+    result
 }
 
 /// Spends a unit of tokio's cooperative budget, or yields once instead of spending the last one.

@@ -8,6 +8,8 @@ mod forwarding;
 #[cfg(unix)]
 mod leader_listing;
 mod manual;
+#[cfg(all(feature = "schedule", feature = "tracing"))]
+mod recursion_limit;
 #[cfg(feature = "schedule")]
 mod schedule;
 mod work;
