@@ -182,6 +182,11 @@ impl Case {
                 outcome.ended + *ends_in + 100 * MS >= earliest
             }
             (Fault::Quarantined, Ok(true)) => outcome.ended >= MINUTE,
+            // If a call's time is up just as the quarantine ends, another call can win the lock first.
+            (Fault::Quarantined, Err(Error::Held { .. })) => {
+                let is_at_the_end = (MINUTE..MINUTE + REQUEST_TIMEOUT).contains(&outcome.ended);
+                self.row == Row::WaitFor && has_waited && is_at_the_end
+            }
             _ => false,
         };
         is_expected && outcome.ended <= latest
