@@ -4,6 +4,7 @@ mod blocking;
 mod blocking_exit;
 mod defaults;
 mod errors;
+mod foreign_executor;
 mod formatting;
 mod history;
 mod holders;

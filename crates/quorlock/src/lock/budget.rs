@@ -16,8 +16,8 @@ use crate::error::Error;
 /// This takes the result instead of wrapping the call's future, because each layer of that future
 /// counts toward the compiler's recursion limit in the caller's `Send` check.
 pub(crate) async fn spend_budget_on_error<T>(result: Result<T, Error>) -> Result<T, Error> {
-    // A forked child must not drive its parent's runtime. `Held` follows a reply from a server, so
-    // that call has already yielded.
+    // A forked child must not drive its parent's runtime. With real servers, `Held` follows a reply,
+    // so that call has already yielded.
     if !matches!(result, Ok(_) | Err(Error::Forked | Error::Held { .. })) {
         spend_budget().await;
     }
@@ -29,6 +29,9 @@ pub(crate) async fn spend_budget_on_error<T>(result: Result<T, Error>) -> Result
 /// `consume_budget` would use up the budget, which has 128 units. The `select!` inside each of the
 /// task's other calls would then return `Pending`, so `join_all` would poll all of its calls each
 /// time, and finish only 128.
+///
+/// Under another executor's `block_on` inside a task, the budget is never refilled, and a call
+/// would hang without the last unit. The library's own waits are therefore exempt from the budget.
 pub(crate) async fn spend_budget() {
     match poll_proceed(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(unit) if has_budget_remaining() => return unit.made_progress(),

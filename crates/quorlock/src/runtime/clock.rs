@@ -13,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::{BoxFuture, ready};
 use tokio::runtime::{Handle, Id};
+use tokio::task::unconstrained;
 
 use crate::runtime::lock;
 
@@ -108,7 +109,9 @@ impl Clock for SystemClock {
                 if left.is_zero() {
                     return;
                 }
-                tokio::time::sleep(left.min(MIN_SLEEP_STEP.max(left / 2))).await;
+                // The timer must not spend the last unit of tokio's budget (see `lock/budget.rs`).
+                // It needs none to yield, because its deadline is in the future.
+                unconstrained(tokio::time::sleep(left.min(MIN_SLEEP_STEP.max(left / 2)))).await;
                 now = Self.now();
             }
         })
