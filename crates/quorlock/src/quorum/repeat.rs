@@ -13,7 +13,7 @@
 //! | Those named above | The connection was stale. | Once | This file |
 //! | A read or write of a job's history | A former primary rejected it. | Once | `redis_node/inquiry/mod.rs` |
 //! | Any | The server lacks the script or command. | Once per form | `redis_node/core/exchange.rs` |
-//! | A release or a completion record | The node has not confirmed it. | Until it does, within the bounds of G4 and G9 | `redis_node/core/exchange.rs` |
+//! | A release or a completion record | The node has not confirmed it. | Until it does, within the bounds of G4, or `RECORD_RETRY_PERIOD` for a record | `redis_node/core/exchange.rs` |
 //! | An acquire | A connection closed, a membership record changed or a quarantine was shortened. | The request timeout | `lock/acquire/attempt.rs` |
 //! | An acquire | The vote was split. | Ten seconds | `lock/acquire/split_vote.rs` |
 //! | An acquire of a waiting call | The attempt failed. | The wait timeout or, without one, ten seconds without a quorum | `lock/acquire/retry_loop.rs`, `lock/wait/retry_limit.rs` |
