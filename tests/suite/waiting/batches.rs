@@ -1,6 +1,6 @@
 //! Tests that a batch of calls in one task neither fails nor needs more polls per call as it grows.
 //!
-//! tokio lets 128 timers of a task fire per poll, and `join_all` then polls every ready call again.
+//! tokio's budget lets 128 waits of a task finish per poll, and `join_all` then polls every ready call again.
 //! A batch therefore takes quadratic time if its waits count toward that budget.
 
 #![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]

@@ -11,7 +11,6 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use tokio::task::unconstrained;
 
 use crate::error::Error;
 use crate::lock::client::Client;
@@ -109,8 +108,7 @@ pub(crate) async fn shorten_quarantines(client: &Client, needed: usize, end: Ins
         {
             return voting >= needed;
         }
-        // Every call of a batch may be waiting here; see `Client::unless_closed`.
-        unconstrained(clock.sleep_until(saturating_add(now, pause).min(end))).await;
+        clock.sleep_until(saturating_add(now, pause).min(end)).await;
         pause = pause.saturating_mul(2);
     }
 }
