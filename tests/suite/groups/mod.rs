@@ -12,7 +12,7 @@ mod max_ttl;
 mod objections;
 mod overload;
 mod real;
-mod scripted;
+pub(crate) mod scripted;
 mod setup;
 mod slow;
 mod tenures;

@@ -28,13 +28,13 @@ pub(super) const RECORD: &str = "quorlock:marker:";
 /// The behavior of the witness at one address. Witness `i` has the ID `id{i}`, and is listed with
 /// the host `w{i}`.
 #[derive(Clone, Debug)]
-pub(super) struct Witness {
+pub(crate) struct Witness {
     pub(super) id: usize,
     pub(super) knows: Range<usize>,
     /// The host of the primary that it names.
     pub(super) host: String,
     /// The ID of that primary.
-    pub(super) run_id: String,
+    pub(crate) run_id: String,
     pub(super) epoch: u64,
     /// The ID that it lists for a replica at the host `p1`.
     replica: String,
@@ -52,14 +52,14 @@ pub(super) struct Witness {
 
 /// The servers `p0` and `p1`, and their witnesses. All witnesses start by naming `p0`.
 #[derive(Clone, Debug)]
-pub(super) struct World {
-    pub(super) servers: [EmbeddedNode; 2],
+pub(crate) struct World {
+    pub(crate) servers: [EmbeddedNode; 2],
     pub(super) net: PipeNet,
     witnesses: Arc<Mutex<BTreeMap<String, Witness>>>,
 }
 
 impl World {
-    pub(super) fn new(witnesses: usize) -> Self {
+    pub(crate) fn new(witnesses: usize) -> Self {
         let servers = ["p0", "p1"].map(EmbeddedNode::pipe);
         let world = Self { net: PipeNet::new(servers.clone()), servers, witnesses: Arc::default() };
         (0..witnesses).for_each(|id| world.put(&format!("w{id}"), id, 0..witnesses));
@@ -95,7 +95,7 @@ impl World {
     }
 
     /// Changes the witnesses at the hosts with these numbers.
-    pub(super) fn change(&self, hosts: Range<usize>, change: impl Fn(&mut Witness)) {
+    pub(crate) fn change(&self, hosts: Range<usize>, change: impl Fn(&mut Witness)) {
         let mut all = self.witnesses.lock().unwrap();
         hosts.for_each(|host| change(all.get_mut(&format!("w{host}")).unwrap()));
     }
@@ -122,7 +122,7 @@ impl World {
         self.servers[1].run(&["SET", key, &get(from, key), "PX", &TTL.as_millis().to_string()]);
     }
 
-    pub(super) fn get(&self, server: usize, key: &str) -> String {
+    pub(crate) fn get(&self, server: usize, key: &str) -> String {
         get(&self.servers[server], key)
     }
 
@@ -132,7 +132,7 @@ impl World {
     }
 
     /// Returns a builder whose only seed is `w0`.
-    pub(super) fn builder(&self) -> Builder {
+    pub(crate) fn builder(&self) -> Builder {
         self.builder_for("redis+sentinel://w0/main")
     }
 

@@ -1,5 +1,6 @@
 //! Checks of the repository itself: source layout, dependencies and stored formats.
 
 mod dependencies;
+mod released_data;
 mod stored_formats;
 mod tidy;
