@@ -18,6 +18,8 @@ mod output;
 #[cfg(target_os = "linux")]
 mod pipes;
 #[cfg(target_os = "linux")]
+mod refusals;
+#[cfg(target_os = "linux")]
 mod released_data;
 #[cfg(target_os = "linux")]
 mod rotation;

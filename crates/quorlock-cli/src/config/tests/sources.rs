@@ -13,12 +13,9 @@ struct Case {
     found: &'static str,
     /// The expected nodes, prefix and `user:password`, or a substring of the expected error.
     expected: Result<(&'static str, &'static str, &'static str), &'static str>,
-    /// A substring of the expected warning. It is empty if there should be no warning.
-    notice: &'static str,
 }
 
-const EMPTY: Case =
-    Case { options: &[], config: "", variables: &[], found: "", expected: Err(""), notice: "" };
+const EMPTY: Case = Case { options: &[], config: "", variables: &[], found: "", expected: Err("") };
 
 const PRODUCTION: &str =
     "nodes = 'redis://a,redis://b,redis://c'\nprefix = 'cron:'\nusername = 'u'\npassword = 'p'";
@@ -26,6 +23,7 @@ const PRODUCTION: &str =
 const SAME: (&str, &str) = ("QUORLOCK_NODES", "redis://c,redis://b,redis://a");
 const OTHER: (&str, &str) = ("QUORLOCK_NODES", "redis://x");
 const CONFIG: (&str, &str) = ("QUORLOCK_CONFIG", "production");
+const NO_PREFIX: (&str, &str) = ("QUORLOCK_PREFIX", "");
 const LOGIN: [(&str, &str); 2] = [("QUORLOCK_USERNAME", "v"), ("QUORLOCK_PASSWORD", "q")];
 
 const fn case(expected: Result<(&'static str, &'static str, &'static str), &'static str>) -> Case {
@@ -48,31 +46,26 @@ const CASES: &[Case] = &[
         variables: &[("QUORLOCK_NODES", "redis://a,redis://x")],
         ..case(Err("QUORLOCK_NODES and ~/.config/quorlock.toml:1: `nodes` list different nodes"))
     },
-    // `--nodes` may be a tunnel to the default file's nodes, so the dropped prefix is reported.
+    // `--nodes` may be a tunnel to the default file's nodes, so dropping its prefix is an error.
     Case {
         found: PRODUCTION,
         options: &["redis://x"],
-        notice: "~/.config/quorlock.toml:2: `prefix` is ignored",
-        ..case(Ok(("x", "", "")))
+        ..case(Err("only the second has a prefix (~/.config/quorlock.toml:2: `prefix`)"))
     },
     // The environment lists different nodes than the default file.
     Case {
         found: PRODUCTION,
         variables: &[OTHER],
-        notice: "~/.config/quorlock.toml:2: `prefix` is ignored",
-        ..case(Ok(("x", "", "")))
+        ..case(Err("only the second has a prefix (~/.config/quorlock.toml:2: `prefix`)"))
     },
-    Case {
-        found: PRODUCTION,
-        variables: &[OTHER, ("QUORLOCK_PREFIX", "")],
-        ..case(Ok(("x", "", "")))
-    },
+    Case { found: PRODUCTION, variables: &[OTHER, NO_PREFIX], ..case(Ok(("x", "", ""))) },
     Case {
         found: "nodes = ",
         variables: &[OTHER],
-        notice: "ignoring the default configuration file: ~/.config/quorlock.toml:1: ",
-        ..case(Ok(("x", "", "")))
+        ..case(Err("to ignore this file, set QUORLOCK_PREFIX"))
     },
+    Case { found: "nodes = ", variables: &[OTHER, NO_PREFIX], ..case(Ok(("x", "", ""))) },
+    Case { found: "prefix = 'p:'\ntll = 5", variables: &[OTHER], ..case(Err("`tll`: unknown")) },
     // The command line takes priority, and credentials are never sent to other nodes.
     Case { config: PRODUCTION, variables: &[OTHER], ..case(Ok(("a b c", "cron:", "u:p"))) },
     Case {
@@ -89,7 +82,11 @@ const CASES: &[Case] = &[
     Case {
         options: &["redis://a"],
         variables: &[OTHER, LOGIN[0], LOGIN[1], ("QUORLOCK_PREFIX", "v:")],
-        notice: "--nodes and QUORLOCK_NODES list different nodes, so QUORLOCK_PREFIX is ignored",
+        ..case(Err("only the second has a prefix (QUORLOCK_PREFIX)"))
+    },
+    Case {
+        options: &["redis://a"],
+        variables: &[OTHER, LOGIN[0], LOGIN[1], NO_PREFIX],
         ..case(Ok(("a", "", "")))
     },
     Case {
@@ -101,9 +98,9 @@ const CASES: &[Case] = &[
     Case {
         options: &["redis://x"],
         variables: &[CONFIG],
-        notice: "`prefix` is ignored",
-        ..case(Ok(("x", "", "")))
+        ..case(Err("only the second has a prefix (~/production:2: `prefix`)"))
     },
+    Case { options: &["redis://x"], variables: &[CONFIG, NO_PREFIX], ..case(Ok(("x", "", ""))) },
     // An explicitly named file and another source both list nodes.
     Case {
         options: &["redis://x"],
@@ -120,7 +117,7 @@ const CASES: &[Case] = &[
 #[test]
 fn node_specific_settings_are_merged_only_for_the_same_nodes() {
     for (index, case) in CASES.iter().enumerate() {
-        let Case { options, config, variables, found, expected, notice } = *case;
+        let Case { options, config, variables, found, expected } = *case;
         let mut host = Host::new();
         if !found.is_empty() {
             host = host.with_default_file(found);
@@ -135,11 +132,7 @@ fn node_specific_settings_are_merged_only_for_the_same_nodes() {
         match (options.resolve_in(host.environment(), None), expected) {
             (Ok((config, warnings)), Ok((nodes, prefix, login))) => {
                 let names = names(&config).join(" ").replace(":6379/0", "");
-                let warnings = warnings.concat().replace(&home, "~");
-                assert!(
-                    warnings.contains(notice) && warnings.is_empty() == notice.is_empty(),
-                    "{index}: {warnings}"
-                );
+                assert_eq!(warnings, [""; 0], "{index}");
                 let data = data(&config);
                 let text = |value: Option<&serde_json::Value>| {
                     value.and_then(|value| value.as_str()).unwrap_or_default().to_owned()
@@ -256,6 +249,6 @@ fn a_nested_command_inherits_the_settings_unless_it_specifies_nodes() {
     let other =
         nested(&[("QUORLOCK_NODES", "redis://x"), ("QUORLOCK_PREFIX", "p:")], &[], &withheld);
     assert_eq!(other, (1, "p:".into(), None));
-    assert_eq!(nested(&[own, ("QUORLOCK_PREFIX", "p:")], &["redis://x"], &withheld).2, None);
+    assert_eq!(nested(&[own, NO_PREFIX], &["redis://x"], &withheld), (1, String::new(), None));
     assert_eq!(nested(&[], &["redis://a"], &withheld), (1, "cron:".into(), Some("p".into())));
 }

@@ -160,7 +160,14 @@ fn change_nodes(count: usize, kept: usize, added: usize) {
         assert_eq!(server.delete_membership_record(), index < kept);
     }
     let new = old.with_nodes(&servers);
+    if kept == 0 {
+        new.run(&format!("{} --yes", step("quorlock bootstrap")));
+    }
     new.run(step("quorlock import"));
+    if kept == 0 {
+        // This fails during a quarantine.
+        new.run("quorlock status");
+    }
     assert!(new.run(step("quorlock jobs")).contains("earlier"));
     for server in &servers {
         let reply = server.shell("redis-cli -n 3 EXISTS 'quorlock:done:lock:job earlier'");

@@ -171,3 +171,16 @@ fn a_nested_run_uses_the_nodes_from_the_callers_config_option() {
     run.env("FILE", file).env("BELOW", below);
     assert_eq!(text(&run.output().unwrap()), "inherited\ndropped\n");
 }
+
+#[test]
+fn a_job_keeps_the_variable_of_password_env_unless_it_is_one_of_quorlock() {
+    let nodes = Nodes::with(1, "");
+    nodes.require_password("hunter2");
+    let url = format!("redis://{}", nodes.first_address());
+    for (variable, printed) in [("REDIS_PASSWORD", "hunter2\n"), ("QUORLOCK_LOGIN", "\n")] {
+        let mut job = nodes.run("outer -- quorlock run inner -- sh -c".split(' '));
+        job.arg(format!("echo ${variable}")).env("QUORLOCK_NODES", &url);
+        let output = job.env("QUORLOCK_PASSWORD_ENV", variable).env(variable, "hunter2").output();
+        assert_eq!(text(&output.unwrap()), printed, "{variable}");
+    }
+}

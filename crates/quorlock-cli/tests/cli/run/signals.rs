@@ -8,7 +8,7 @@ use quorlock_testkit::skip;
 use rustix::process::Signal;
 
 use crate::environment::isolated;
-use crate::support::{DETACH, Nodes, Process, Started, until, with_default_signals};
+use crate::support::{DETACH, Nodes, Process, Started, text, until, with_default_signals};
 
 /// A script that prints each signal it receives and exits on SIGUSR2. It avoids SIGINT, which may
 /// be ignored when these tests run in the background.
@@ -143,6 +143,20 @@ fn a_daemon_keeps_running_without_the_lock_after_a_normal_exit() {
     assert!(daemon.is_running());
     until("the lock is released", || (nodes.keys("daemon") == 0).then_some(()));
     daemon.signal(Signal::KILL);
+}
+
+#[test]
+fn a_helper_that_a_job_leaves_behind_neither_fails_its_run_nor_delays_a_retry() {
+    let nodes = Nodes::shared();
+    // The helper exits when the test closes this pipe.
+    let (reader, _writer) = std::io::pipe().unwrap();
+    let script = "exec 3<&0; cat <&3 >/dev/null 2>&1 & echo ran; exit $STATUS";
+    for (status, printed) in [(3, "ran\n"), (0, "ran\n"), (0, "")] {
+        let mut job = nodes.script("--once 1 --max-hold 20s with-helper", script);
+        job.env("STATUS", status.to_string()).stdin(reader.try_clone().unwrap());
+        let output = job.output().unwrap();
+        assert_eq!((output.status.code(), &*text(&output)), (Some(status), printed));
+    }
 }
 
 #[test]

@@ -165,7 +165,7 @@ fn other_urls_with_a_username_are_valid_names() {
         "redis://app@example.com:6379/queue",
         "redis-backup:sftp://backup@example.com/dumps",
         "backup-redis:/data/db:0@example.com",
-        "redistribute://a:b@example.com",
+        "redistribute://a@example.com",
     ] {
         let output = nodes.quorlock(["status", name]).output().unwrap();
         assert!(output.status.success(), "{name}: {output:?}");

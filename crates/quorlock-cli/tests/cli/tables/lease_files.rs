@@ -145,18 +145,18 @@ fn a_read_only_lease_is_kept_and_works_only_on_standard_input() {
 
 #[test]
 fn the_largest_lease_can_be_read_in_every_way() {
-    // JSON needs six bytes for each of these characters.
-    let escaped = |number: u8| char::from(0x10 + number);
-    let name = |number: u8| format!("{}{}", escaped(number / 8), escaped(number % 8));
-    let padding = "\x01".repeat(1_024 - "lock:".len() - 2);
+    // JSON needs six bytes for this character, which a prefix may contain, and two for a quote.
+    let padding = |char: &str| char.repeat(1_024 - "lock:".len() - 2);
+    let name = |number: u8| format!("{number:02}");
     let mut fixture = Fixture::start(1);
-    for (prefix, name_start) in [("", &*padding), (&*padding, "")] {
+    for (prefix, name_start) in [("", &*padding("\"")), (&*padding("\x01"), "")] {
         fixture.reset();
         let url = fixture.nodes.urls() + "?quarantine=off";
         let label = "\\".repeat(64);
         fixture.wrapper =
             format!("QUORLOCK_NODES={url} QUORLOCK_PREFIX=lock:{prefix} QUORLOCK_LABEL='{label}'");
-        let names: Vec<_> = (0..64).map(|number| name_start.to_owned() + &name(number)).collect();
+        let names: Vec<_> =
+            (0..64).map(|number| format!("'{name_start}{}'", name(number))).collect();
         let held = fixture.run(&format!("hold {}", names.join(" ")));
         assert!(held.status.success(), "{held:?}");
         fixture.write("lease", to_utf16(&String::from_utf8(held.stdout).unwrap()));
