@@ -125,7 +125,12 @@ impl ServerInfo {
             for (_, lines) in &mut sections {
                 lines.retain(|line| !line.starts_with(&prefix));
             }
-            sections[0].1.extend(value.map(|value| prefix + value));
+            let home = if field.starts_with("cmdstat_") { "Commandstats" } else { "Server" };
+            let section = sections.iter_mut().find(|(name, _)| *name == home);
+            section
+                .expect("the section is listed above")
+                .1
+                .extend(value.map(|value| prefix + value));
         }
         sections
     }
