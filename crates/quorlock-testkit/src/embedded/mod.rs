@@ -250,6 +250,11 @@ impl EmbeddedNode {
         self.with(|server| server.info.run_id.clone())
     }
 
+    /// Returns the number of keys that the node has evicted since its start.
+    pub(crate) fn evicted_keys(&self) -> u64 {
+        self.with(|server| server.info.evicted_keys)
+    }
+
     /// Returns the time on the node's clock, in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> i64 {
         self.with(|server| server.now_ms())

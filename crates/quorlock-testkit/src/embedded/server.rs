@@ -119,6 +119,7 @@ impl Server {
         self.info.started_us = self.clock.now_us() - i64::try_from(age.as_micros()).unwrap_or(0);
         self.info.called.clear();
         self.info.lazily_freed = 0;
+        self.info.evicted_keys = 0;
         self.last_client = 0;
         self.state = State::Running;
     }

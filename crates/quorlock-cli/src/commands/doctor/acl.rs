@@ -4,6 +4,16 @@ use quorlock::tools::key_patterns;
 
 /// Returns the ACL rules that grant the keys of `prefix`, in the order of [`key_patterns`].
 pub(super) fn key_rules(prefix: &str) -> Vec<String> {
+    key_patterns(&escape(prefix))
+}
+
+/// Returns the ACL rule that grants the wait queues of `prefix`, and the key that records evictions.
+pub(super) fn queue_rule(prefix: &str) -> String {
+    format!("~quorlock:queue:{}*", escape(prefix))
+}
+
+/// Returns an ACL pattern that matches `prefix`.
+fn escape(prefix: &str) -> String {
     let mut pattern = String::new();
     for char in prefix.chars() {
         match char {
@@ -17,7 +27,7 @@ pub(super) fn key_rules(prefix: &str) -> Vec<String> {
             _ => pattern.push(char),
         }
     }
-    key_patterns(&pattern)
+    pattern
 }
 
 /// Returns the command that adds `rules` to `user`, for the prompt of `redis-cli`.

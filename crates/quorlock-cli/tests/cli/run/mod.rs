@@ -9,6 +9,7 @@ mod crontab_lines;
 mod due;
 mod emptied_output;
 mod endings;
+mod evictions;
 mod exit_codes;
 mod groups;
 mod history;
