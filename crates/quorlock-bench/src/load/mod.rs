@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::arrivals::Arrivals;
 pub(crate) use self::contended::{Competition, LockKind, ideal};
+pub(crate) use self::single::Call;
 use crate::Outcome;
 use crate::contender::behind_mutex::BehindMutex;
 use crate::contender::by_hand::Raw;
@@ -31,9 +32,9 @@ pub(crate) enum Load {
     /// `tasks` tasks share one set of connections. Each one repeatedly acquires and releases an
     /// uncontended lock on `resources` resources.
     Cycles { tasks: usize, resources: usize },
-    /// Like `Cycles`, but with the code that users write for a single server. `url_query` is
-    /// appended to quorlock's URL.
-    Single { tasks: usize, url_query: String },
+    /// `tasks` tasks repeat `call`, with the code that users write for a single server. `url_query`
+    /// is appended to quorlock's URL.
+    Single { call: Call, tasks: usize, url_query: String },
     /// Clients contend for a lock, or for one of several slots.
     Contended(Competition),
     /// `locks` locks are held together and renewed automatically.
@@ -109,7 +110,9 @@ async fn dispatch(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
 async fn run_load<C: Contender>(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
     match job.load {
         Load::Cycles { tasks, resources } => cycles::run::<C>(job, tasks, resources, stage).await,
-        Load::Single { tasks, ref url_query } => single::run(job, tasks, url_query, stage).await,
+        Load::Single { call, tasks, ref url_query } => {
+            single::run(job, call, tasks, url_query, stage).await
+        }
         Load::Contended(competition) => contended::run::<C>(job, competition, stage).await,
         Load::Arrivals(arrivals) => arrivals::run::<C>(job, arrivals, stage).await,
         Load::Held { locks } => held::run(job, locks, stage).await,

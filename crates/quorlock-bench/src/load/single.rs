@@ -1,47 +1,88 @@
-//! A load in which tasks run empty work under uncontended locks on a single server.
+//! A load in which tasks make one kind of call on a single server.
 //!
-//! Both contenders are written as their users would write them. quorlock uses `lock().run()`, and
-//! `raw` is a plain `SET NX` and a release script, without the vote counting of a Redlock loop.
+//! Both contenders are written as their users would write them. quorlock runs empty work under each
+//! lock, and `raw` is a plain `SET NX` or a short script, without the vote counting of a Redlock loop.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorlock::Redlock;
+use quorlock::{Error, Redlock};
 use rand::RngExt;
 use redis::Script;
 use redis::aio::MultiplexedConnection;
+use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use super::Job;
 use crate::Outcome;
 use crate::contender::by_hand::RELEASE;
 use crate::contender::{Name, libraries};
+use crate::servers;
 use crate::stage::{self, ParentLink};
 use crate::stats::{Figures, note};
+
+/// A handwritten read lock, which adds a reader to a sorted set unless a writer's key exists.
+const READ: &str = "if redis.call('EXISTS', KEYS[2]) == 1 then return 0 end \
+    redis.call('ZADD', KEYS[1], redis.call('TIME')[1] * 1000 + ARGV[2], ARGV[1]) \
+    return redis.call('PEXPIRE', KEYS[1], ARGV[2])";
+/// The name of a lock that another quorlock client holds throughout the measurement, and its value.
+const HELD: &str = "bench:held";
+const HOLDER: &str = "11111111-1111-4111-8111-111111111111:0123456789abcdef0123456789abcdef";
+/// The pause between a handwritten waiter's attempts, which then polls about as often as quorlock.
+const POLL_INTERVAL: Duration = Duration::from_millis(42);
+
+/// The call that each task repeats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Call {
+    /// Acquires and releases a free lock.
+    Lock,
+    /// Acquires and releases a free lock for reading.
+    Read,
+    /// Finds a lock held, and does not wait.
+    Denied,
+    /// Waits for a held lock until the measurement ends.
+    Wait,
+}
 
 /// Runs the load. `url_query` is appended to quorlock's URL.
 pub(crate) async fn run(
     job: &Job,
+    call: Call,
     tasks: usize,
     url_query: &str,
     stage: &mut ParentLink,
 ) -> Outcome<Figures> {
-    let locker = Locker::connect(job, url_query).await?;
-    count_cycles(&locker, tasks, job.warm_up).await?;
+    let [url] = &job.settings.urls[..] else { return Err("expected one server".into()) };
+    let mut server = redis::Client::open(url.as_str())?.get_multiplexed_async_connection().await?;
+    redis::cmd("SET").arg(HELD).arg(HOLDER).arg("EX").arg(600).exec_async(&mut server).await?;
+    let locker = Locker::new(job, url_query, server.clone())?;
+    count_cycles(&locker, call, tasks, job.warm_up).await?;
     stage.ready().await?;
+    let executed = executed_commands(&mut server).await?;
     let cpu = stage::cpu()?;
     let begin = Instant::now();
-    let cycles = count_cycles(&locker, tasks, job.window).await? as f64;
+    let cycles = count_cycles(&locker, call, tasks, job.window).await? as f64;
+    let seconds = begin.elapsed().as_secs_f64();
     let mut figures = Figures::new();
     note(&mut figures, "cycles", cycles);
-    note(&mut figures, "cycles_per_s", cycles / begin.elapsed().as_secs_f64());
+    note(&mut figures, "cycles_per_s", cycles / seconds);
     note(&mut figures, "client_cpu_s", (stage::cpu()? - cpu).as_secs_f64());
+    let executed = executed_commands(&mut server).await? - executed;
+    note(&mut figures, "executed_per_cycle", executed / cycles);
+    note(&mut figures, "executed_per_s", executed / seconds);
     stage.done().await?;
     Ok(figures)
 }
 
-/// Returns how many locks `tasks` tasks acquire and release in `window`.
-async fn count_cycles(locker: &Locker, tasks: usize, window: Duration) -> Outcome<u64> {
+/// Returns how many commands the server has executed. Unlike the parent's count, this includes `INFO`.
+async fn executed_commands(server: &mut MultiplexedConnection) -> Outcome<f64> {
+    let stats: String = redis::cmd("INFO").arg("stats").query_async(server).await?;
+    Ok(servers::sum(&stats, &["total_commands_processed"]))
+}
+
+/// Returns how many calls `tasks` tasks complete in `window`.
+async fn count_cycles(locker: &Locker, call: Call, tasks: usize, window: Duration) -> Outcome<u64> {
     let until = Instant::now() + window;
     let mut running = JoinSet::new();
     for task in 0..tasks {
@@ -49,7 +90,13 @@ async fn count_cycles(locker: &Locker, tasks: usize, window: Duration) -> Outcom
         running.spawn(async move {
             let mut cycles = 0;
             while Instant::now() < until {
-                locker.cycle(format!("bench:{task}:{cycles}")).await?;
+                let name = || format!("bench:{task}:{cycles}");
+                match call {
+                    Call::Lock => locker.lock(name()).await?,
+                    Call::Read => locker.read(name()).await?,
+                    Call::Denied => locker.find_held().await?,
+                    Call::Wait => locker.wait(window).await?,
+                }
                 cycles += 1;
             }
             Outcome::<u64>::Ok(cycles)
@@ -61,40 +108,90 @@ async fn count_cycles(locker: &Locker, tasks: usize, window: Duration) -> Outcom
 #[derive(Clone)]
 enum Locker {
     Quorlock(Redlock),
-    Raw { connection: MultiplexedConnection, release: Arc<Script>, ttl_ms: u64 },
+    Raw(ByHand),
+}
+
+#[derive(Clone)]
+struct ByHand {
+    connection: MultiplexedConnection,
+    release: Arc<Script>,
+    read: Arc<Script>,
+    ttl_ms: u64,
+}
+
+impl ByHand {
+    async fn set_nx(&mut self, name: &str, value: &str) -> Outcome<bool> {
+        let mut set = redis::cmd("SET");
+        set.arg(name).arg(value).arg("NX").arg("PX").arg(self.ttl_ms);
+        Ok(set.query_async(&mut self.connection).await?)
+    }
+}
+
+fn random_value() -> String {
+    format!("{:032x}", rand::rng().random::<u128>())
+}
+
+fn expect(is_as_planned: bool) -> Outcome {
+    if is_as_planned { Ok(()) } else { Err("a free lock was denied, or a held one granted".into()) }
 }
 
 impl Locker {
-    async fn connect(job: &Job, url_query: &str) -> Outcome<Self> {
+    fn new(job: &Job, url_query: &str, connection: MultiplexedConnection) -> Outcome<Self> {
         let mut settings = job.settings.clone();
-        let [url] = &mut settings.urls[..] else { return Err("expected one server".into()) };
         if job.contender == Name::Quorlock {
-            url.push_str(url_query);
+            settings.urls[0].push_str(url_query);
             return Ok(Self::Quorlock(libraries::builder(&settings).build()?));
         }
-        let client = redis::Client::open(url.as_str())?;
-        Ok(Self::Raw {
-            connection: client.get_multiplexed_async_connection().await?,
+        Ok(Self::Raw(ByHand {
+            connection,
             release: Arc::new(Script::new(RELEASE)),
+            read: Arc::new(Script::new(READ)),
             ttl_ms: u64::try_from(settings.ttl.as_millis())?,
-        })
+        }))
     }
 
-    /// Acquires and releases the lock `name`.
-    async fn cycle(&mut self, name: String) -> Outcome {
+    async fn lock(&mut self, name: String) -> Outcome {
         match self {
-            Self::Quorlock(redlock) => redlock.lock(name).run(async {}).await?,
-            Self::Raw { connection, release, ttl_ms } => {
-                let value = format!("{:032x}", rand::rng().random::<u128>());
-                let mut set = redis::cmd("SET");
-                set.arg(&name).arg(&value).arg("NX").arg("PX").arg(*ttl_ms);
-                let is_acquired: bool = set.query_async(connection).await?;
-                let is_released: bool =
-                    release.key(&name).arg(&value).invoke_async(connection).await?;
-                if !is_acquired || !is_released {
-                    return Err("a free lock was denied or lost".into());
-                }
+            Self::Quorlock(redlock) => Ok(redlock.lock(name).run(async {}).await?),
+            Self::Raw(raw) => {
+                let value = random_value();
+                expect(raw.set_nx(&name, &value).await?)?;
+                expect(raw.release.key(&name).arg(&value).invoke_async(&mut raw.connection).await?)
             }
+        }
+    }
+
+    async fn read(&mut self, name: String) -> Outcome {
+        match self {
+            Self::Quorlock(redlock) => Ok(redlock.read(name).run(async {}).await?),
+            Self::Raw(ByHand { connection, read, ttl_ms, .. }) => {
+                let value = random_value();
+                let mut acquire = read.key(&name);
+                acquire.key(format!("writer:{name}")).arg(&value).arg(*ttl_ms);
+                expect(acquire.invoke_async(connection).await?)?;
+                expect(redis::cmd("ZREM").arg(&name).arg(&value).query_async(connection).await?)
+            }
+        }
+    }
+
+    async fn find_held(&mut self) -> Outcome {
+        match self {
+            Self::Quorlock(redlock) => {
+                expect(redlock.try_lock(HELD).run(async {}).await?.is_none())
+            }
+            Self::Raw(raw) => expect(!raw.set_nx(HELD, &random_value()).await?),
+        }
+    }
+
+    async fn wait(&mut self, limit: Duration) -> Outcome {
+        if let Self::Quorlock(redlock) = self {
+            let result = redlock.lock(HELD).wait_for(limit).await;
+            return expect(matches!(result, Err(Error::Held { .. })));
+        }
+        let until = Instant::now() + limit;
+        while Instant::now() < until {
+            self.find_held().await?;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

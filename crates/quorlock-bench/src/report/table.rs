@@ -92,6 +92,8 @@ pub(crate) fn label(figure: &str) -> String {
         "commands_per_cycle" => "commands/cycle",
         "commands_per_hand_over" => "commands/handover",
         "executed_per_hand_over" => "executed/handover",
+        "executed_per_cycle" => "executed/cycle",
+        "executed_per_s" => "executed/s",
         "fifo_wait_us" => "FIFO wait, us",
         "p99_to_fifo" => "p99/FIFO",
         "luckiest" => "most turns",

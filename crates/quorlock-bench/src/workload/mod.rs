@@ -10,7 +10,7 @@ use clap::value_parser;
 use quorlock_testkit::group::Topology;
 
 use crate::contender::Name;
-use crate::load::{Arrivals, Competition, Load, LockKind};
+use crate::load::{Arrivals, Call, Competition, Load, LockKind};
 
 /// The customary size of a Redlock deployment.
 const NODES: usize = 5;
@@ -83,6 +83,8 @@ pub(crate) struct Case {
     /// The number of cores that each node may use. Nodes with a quota run in containers, without a
     /// proxy.
     pub(crate) cpu_quota: Option<f64>,
+    /// Whether the nodes have a cloud's default eviction policy. They never reach their memory limit.
+    pub(crate) may_evict: bool,
     /// The round-trip delay that a proxy adds for each node. If it is zero, no proxy is used.
     pub(crate) round_trip: Duration,
     /// The node that is [much further away](crate::network::SLOW_ROUND_TRIP) than the others, from
@@ -113,6 +115,7 @@ impl Case {
             nodes: NODES,
             group: None,
             cpu_quota: None,
+            may_evict: false,
             round_trip: Duration::ZERO,
             slow_node: None,
             default_retry: false,
@@ -244,24 +247,42 @@ fn throughput(scale: Scale) -> Vec<Case> {
     scale.some(&[8, 64, 256, 1_024], &[8, 64, 256, 1_024]).into_iter().map(case).collect()
 }
 
-/// Compares `lock().run()` with a handwritten lock on one server. RESP2 rules out client tracking.
+/// Compares each kind of call with handwritten code on one server. RESP2 rules out client tracking.
 fn single(scale: Scale) -> Vec<Case> {
-    let case = |tasks: usize, suffix: &str, url_query: &str| {
-        let load = Load::Single { tasks, url_query: url_query.to_owned() };
+    const NO_TRACKING: &str = "?protocol=resp2";
+    /// The time after which a waiter begins to send fewer commands.
+    const FIRST_SECONDS: Duration = Duration::from_secs(5);
+    let case = |call: Call, tasks: usize, suffix: &str, url_query: &str| {
+        let load = Load::Single { call, tasks, url_query: url_query.to_owned() };
         Case {
-            shown: &["cycles_per_s", "client_cpu_per_10k_s", "server_cpu_per_10k_s"],
+            shown: &[
+                "cycles_per_s",
+                "client_cpu_per_10k_s",
+                "server_cpu_per_10k_s",
+                "executed_per_cycle",
+            ],
             nodes: 1,
             default_retry: true,
             contenders: vec![Name::Raw, Name::Quorlock],
             ..Case::new("single", counted(tasks, "task") + suffix, load, scale)
         }
     };
-    vec![
-        case(1, ", tracking", ""),
-        case(64, ", tracking", ""),
-        case(64, ", no tracking", "?protocol=resp2"),
-        case(64, ", no tracking, quarantine=off", "?protocol=resp2&quarantine=off"),
-    ]
+    let mut cases = Vec::new();
+    for tasks in [1, 64] {
+        cases.extend([
+            case(Call::Lock, tasks, ", tracking", ""),
+            Case { may_evict: true, ..case(Call::Lock, tasks, ", may evict", "") },
+            case(Call::Denied, tasks, ", denied", ""),
+            case(Call::Read, tasks, ", read lock", ""),
+        ]);
+    }
+    let waiter = case(Call::Wait, 1, ", waiting without tracking", NO_TRACKING);
+    cases.extend([
+        case(Call::Lock, 64, ", no tracking", NO_TRACKING),
+        case(Call::Lock, 64, ", no tracking, quarantine=off", "?protocol=resp2&quarantine=off"),
+        Case { shown: &["executed_per_s", "server_cpu_share"], window: FIRST_SECONDS, ..waiter },
+    ]);
+    cases
 }
 
 /// Measures one task while some of the five nodes are frozen, dead or restarting.
