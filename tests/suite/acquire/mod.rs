@@ -7,6 +7,7 @@ mod every_kind;
 mod foreign_keys;
 mod invalid_input;
 mod other_servers;
+mod pinned_commands;
 mod races;
 mod real_replies;
 mod replies;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::keyspace::{DATABASES, Keyspace};
 
-/// The values that a node reports in `INFO`. A restart resets the first seven fields and leaves the
+/// The values that a node reports in `INFO`. A restart resets the first eight fields and leaves the
 /// configuration unchanged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServerInfo {
@@ -20,6 +20,8 @@ pub(crate) struct ServerInfo {
     /// The number of objects that were freed in the background.
     pub(crate) lazily_freed: u64,
     pub(crate) evicted_keys: u64,
+    /// The number of commands that have been executed, including those in scripts.
+    pub(crate) executed: u64,
     pub(crate) version: &'static str,
     pub(crate) port: u16,
     pub(crate) role: Role,
@@ -99,6 +101,7 @@ impl ServerInfo {
             format!("lazyfreed_objects:{}", self.lazily_freed),
         ];
         let stats = vec![
+            format!("total_commands_processed:{}", self.executed),
             format!("evicted_keys:{}", self.evicted_keys),
             format!("tracking_total_keys:{}", tracking.keys),
             format!("tracking_total_items:{}", tracking.items),

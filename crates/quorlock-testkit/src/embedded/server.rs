@@ -120,6 +120,7 @@ impl Server {
         self.info.called.clear();
         self.info.lazily_freed = 0;
         self.info.evicted_keys = 0;
+        self.info.executed = 0;
         self.last_client = 0;
         self.state = State::Running;
     }

@@ -161,6 +161,7 @@ impl Command {
             return outcome;
         }
         view.info.called.insert(self.name);
+        view.info.executed += 1;
         match self.run {
             Read(run) => {
                 let outcome = run(view, args);
@@ -214,7 +215,10 @@ impl Server {
             return outcome;
         }
         match command.run {
-            Run::Session(run) | Script(run) => run(self, session, args),
+            Run::Session(run) | Script(run) => {
+                self.info.executed += 1;
+                run(self, session, args)
+            }
             _ => {
                 let mut view = self.view(session).1;
                 let outcome = command.run_in(&mut view, args);

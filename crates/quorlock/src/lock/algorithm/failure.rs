@@ -18,7 +18,8 @@ pub(crate) enum AcquireFailure {
         /// The index of the first node that denied the lock.
         by: Option<usize>,
         /// Whether a call that does not wait has to resolve a split vote before it may give up. This
-        /// is always so after a writer's round, and rarely after a reader's (`shared_read.rs`).
+        /// is usually so after a writer's round (see `repeated_denial.rs`), and rarely after a
+        /// reader's (`shared_read.rs`).
         may_be_split: bool,
     },
     /// Too few nodes were able to vote.

@@ -26,7 +26,9 @@ if ARGV[2] == '0' then
 end
 
 local claimant = NOBODY
-if owner or ARGV[4] == '1' then
+if owner == ARGV[1] and ARGV[4] ~= '1' then
+  claimant = NOT_OLDER
+elseif owner or ARGV[4] == '1' then
   local time = redis.call('TIME')
   local began = time[1] * 1000000 + time[2] - ARGV[3]
   local lead = owner and owner ~= ARGV[1] and began - claimed_since or 0

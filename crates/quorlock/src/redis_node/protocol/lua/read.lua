@@ -1,5 +1,5 @@
 -- Acquires, renews or repairs a read lock on either all of its keys or none of them. The script
--- never shortens a lease. `readers.lua` describes how readers are stored.
+-- never shortens a lease. `reader_format.lua` describes how readers are stored.
 --
 -- KEYS     the lock keys, then their writer-intent keys if ARGV[3] is `acquire` (see
 --          `hold_back.lua`), then the key of the membership record if ARGV[4] is present

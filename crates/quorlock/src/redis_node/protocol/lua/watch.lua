@@ -16,7 +16,6 @@
 --
 -- Reply: an array with the beginning of each value, or an empty string for a missing key.
 
-local READERS = '00000000-0000-0000-0000-000000000000'
 -- This covers the readers that have a line in the value (see `readers.lua`). Only they can have been
 -- the last writer, so only they could keep the lock forever by downgrading it again and again.
 local READERS_END = 2047
