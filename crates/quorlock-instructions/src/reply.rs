@@ -3,7 +3,7 @@
 //! The node stores no keys, so it is only useful for counting instructions. Its own work is
 //! excluded from the counts; see `reply_uncounted`.
 
-use quorlock::seam::text;
+use quorlock::seam::scripts;
 use redis::Script;
 
 /// The membership record. Any fixed record works, as long as the node always returns the same one.
@@ -24,7 +24,7 @@ pub(crate) struct Replies {
 impl Replies {
     pub(crate) fn new(number: usize) -> Self {
         let hash = |text| Script::new(text).get_hash().to_owned();
-        Self { number, join: hash(text::JOIN), extend: hash(text::EXTEND) }
+        Self { number, join: hash(scripts::JOIN), extend: hash(scripts::EXTEND) }
     }
 
     /// Returns the RESP3 replies to `commands`, which must contain only complete commands.

@@ -33,10 +33,16 @@ fn unix_millis(millis: u64) -> SystemTime {
 
 /// Gives `node` the membership record `record`, the identity that it names, and the time `now`.
 fn restore(node: &EmbeddedNode, record: &'static str, now: SystemTime) {
-    let (run_id, replication_id) = record.split(' ').nth(1).unwrap().split_once(':').unwrap();
+    let (run_id, replication_id) = record
+        .split(' ')
+        .nth(1)
+        .expect("the fixture is valid")
+        .split_once(':')
+        .expect("the fixture is valid");
     node.override_info("run_id", Some(run_id));
     node.override_info("master_replid", Some(replication_id));
-    let ahead = now.duration_since(UNIX_EPOCH + START_OF_NODE_CLOCKS).unwrap();
+    let ahead =
+        now.duration_since(UNIX_EPOCH + START_OF_NODE_CLOCKS).expect("the time is after the start");
     node.jump_clock(ahead, ClockJump::Forward);
     node.run(&["SET", MEMBERSHIP_KEY, record]);
 }
@@ -52,9 +58,15 @@ fn server_at(now: SystemTime) -> (EmbeddedNode, Builder) {
 
 /// Stores the keys of the lock that `lease` describes.
 fn store_lock(node: &EmbeddedNode, lease: &str) {
-    let lease: serde_json::Value = serde_json::from_str(lease).unwrap();
-    for name in lease["resources"].as_array().unwrap() {
-        node.run(&["SET", name.as_str().unwrap(), lease["token"].as_str().unwrap(), "PX", "4000"]);
+    let lease: serde_json::Value = serde_json::from_str(lease).expect("the fixture is valid");
+    for name in lease["resources"].as_array().expect("the fixture is valid") {
+        node.run(&[
+            "SET",
+            name.as_str().expect("the fixture is valid"),
+            lease["token"].as_str().expect("the fixture is valid"),
+            "PX",
+            "4000",
+        ]);
     }
 }
 

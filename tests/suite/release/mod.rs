@@ -6,5 +6,5 @@ mod hold_at_least;
 mod lifetimes;
 mod own_thread;
 mod replaced_connections;
+mod second_holders;
 mod shutdown;
-mod takeovers;

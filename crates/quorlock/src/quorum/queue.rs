@@ -24,7 +24,7 @@ pub enum Report {
     /// So many nodes have the lock's keys that no client could acquire it.
     Held,
     /// The call cannot acquire the lock, but a client that reaches other nodes might.
-    Unclear,
+    Inconclusive,
     /// The call is a writer that has lifted its block on readers.
     AdmitsReaders,
 }

@@ -7,7 +7,7 @@ use redis::{FromRedisValue, ProtocolVersion, RedisConnectionInfo, Script};
 
 use super::connections::{over_pipe, over_tcp};
 
-pub(crate) use quorlock::seam::text::{
+pub(crate) use quorlock::seam::scripts::{
     ACQUIRE, ACQUIRE_FENCED, CERTIFY, EXPIRE, EXTEND, RELEASE, RELEASE_TOGETHER, REPAIR,
 };
 

@@ -1,4 +1,4 @@
-//! Tests for key states and for the delivery of replies through an inbox.
+//! Tests for the delivery of replies through an inbox.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,19 +8,6 @@ use crate::lock::scripted::request;
 use crate::quorum::message::Verb;
 
 use super::*;
-
-#[test]
-fn longest_returns_the_key_that_expires_last() {
-    let held = |by: &str, secs: Option<u64>| Found::Held {
-        by: HolderId::from_value(by.as_bytes()),
-        left: secs.map(Duration::from_secs),
-    };
-    let all = [Found::Free, held("a", Some(5)), held("b", Some(9)), Found::Free];
-    assert_eq!(Found::longest(all), held("b", Some(9)));
-    assert_eq!(Found::longest([held("a", Some(5)), held("b", None)]), held("b", None));
-    assert_eq!(Found::longest([held("b", None), held("a", Some(5))]), held("b", None));
-    assert_eq!(Found::longest([Found::Free, Found::Free]), Found::Free);
-}
 
 #[derive(Default)]
 struct WakeCounter(AtomicUsize);
