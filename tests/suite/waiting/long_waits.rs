@@ -73,7 +73,8 @@ async fn a_long_wait_without_tracking_still_reports_a_foreign_key() {
     let waiter = tokio::spawn(redlock.lock("r").into_future());
     sleep(7 * SECOND).await;
     on_all(&nodes, &["SET", "r", "data"]);
-    let result = timeout(SECOND, waiter).await.unwrap().unwrap();
+    // Only the attempt after the next refresh gets a rollback, which reveals the key.
+    let result = timeout(2 * SECOND, waiter).await.unwrap().unwrap();
     assert!(matches!(result, Err(Error::ForeignKey { .. })), "{result:?}");
 }
 
