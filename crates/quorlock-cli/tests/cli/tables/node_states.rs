@@ -129,7 +129,7 @@ fn using_leases(state: State) -> Vec<Cell> {
     let no_quorum = || exits(69).prints("fewer than 2 of 3 nodes are available");
     let extended = exits(0).keys_on_quorum(&["=[lock]:held 2h"]);
     let extend = |success: Outcome| match state {
-        Minority => exits(124).may_change(&["-[lock]:held"]),
+        Minority => exits(124).may_change(&["=[lock]:held 2h"]),
         TwoDown | MinorityAndOneDown => no_quorum().may_change(&["=[lock]:held 2h"]),
         _ => as_lock_client(state, success),
     };

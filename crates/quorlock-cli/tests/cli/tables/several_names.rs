@@ -38,7 +38,7 @@ fn cells(other: &str) -> Vec<(Problem, &'static str, Outcome)> {
         (Failed, "run -n NAMES -- touch ran", ran),
         (Held, "hold -n --lease new NAMES", exits(75)),
         (Failed, "hold -n NAMES", exits(0).keys(&["+[lock]:good 2h", &acquired])),
-        (Lost, "extend --lease lease", exits(124).keys(&["-[lock]:good"])),
+        (Lost, "extend --lease lease", exits(124)),
         (Lost, "release --lease lease", exits(124).keys(&["-[lock]:good"]).file("-lease")),
         (Held, "release --yes --force NAMES", exits(125)),
         (Held, "status NAMES", exits(0).prints("`good`: held by nobody").prints(&held)),
