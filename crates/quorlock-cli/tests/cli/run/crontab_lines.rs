@@ -25,7 +25,7 @@ const INSTALL_PROGRAMS: &str = r#"
     program mail 'echo "mail: $(cat)" >>reports'
     program alert 'echo "alert from $QUORLOCK_LABEL" >>reports'
     program ping-monitor 'echo "status $1" >>reports'
-    program cronic '"$@" >output 2>errors && [ ! -s errors ] || cat errors output'
+    program cronic '"$@" >cronic.out 2>errors && [ ! -s errors ] || cat errors cronic.out'
     program stop 'echo stopped >>service'
     program start 'echo started >>service'
     program is-primary '[ $QUORLOCK_LABEL != standby ]'
