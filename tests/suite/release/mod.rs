@@ -8,3 +8,4 @@ mod own_thread;
 mod replaced_connections;
 mod second_holders;
 mod shutdown;
+mod unusable_nodes;
