@@ -11,6 +11,8 @@ mod confirmation;
 mod doctor;
 mod environment;
 #[cfg(target_os = "linux")]
+mod failed_extensions;
+#[cfg(target_os = "linux")]
 mod lease_listing;
 mod manual;
 #[cfg(target_os = "linux")]
