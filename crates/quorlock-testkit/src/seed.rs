@@ -8,11 +8,17 @@ const VARIABLE: &str = "QUORLOCK_SEED";
 
 /// The seed of this process, from which all others are derived.
 static SEED: LazyLock<u64> = LazyLock::new(|| match std::env::var(VARIABLE) {
-    Err(VarError::NotPresent) => rand::random(),
-    Ok(value) if value.trim().is_empty() => rand::random(),
+    Err(VarError::NotPresent) => default_seed(),
+    Ok(value) if value.trim().is_empty() => default_seed(),
     value => (value.ok().and_then(|value| value.trim().parse().ok()))
         .unwrap_or_else(|| panic!("{VARIABLE} must be an integer from 0 to {}", u64::MAX)),
 });
+
+/// Returns a random seed, unless this crate was built in quorlock's own repository. The choice is
+/// made at compile time, so that it also applies to a test executable that runs without Cargo.
+fn default_seed() -> u64 {
+    if option_env!("QUORLOCK_FIXED_SEED").is_some() { 1 } else { rand::random() }
+}
 
 /// Returns the seed for a new handle, given the name of each of its nodes and the number of earlier
 /// handles on that node.

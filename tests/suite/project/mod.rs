@@ -2,5 +2,6 @@
 
 mod dependencies;
 mod released_data;
+mod seeds;
 mod stored_formats;
 mod tidy;

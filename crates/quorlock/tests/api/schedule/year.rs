@@ -300,7 +300,7 @@ async fn disturb(world: &Arc<World>, instances: &mut Vec<Instance>) {
 
 #[tokio::test(start_paused = true)]
 async fn every_run_succeeds_once_or_is_reported() {
-    let seed = std::env::var("QUORLOCK_SEED").map_or(0, |seed| seed.parse().unwrap());
+    let seed = std::env::var("QUORLOCK_SEED").map_or(1, |seed| seed.parse().unwrap());
     let hours: u32 = 24
         * std::env::var("QUORLOCK_DAYS")
             .map_or_else(|_| scaled(4, 30), |days| days.parse().unwrap());
