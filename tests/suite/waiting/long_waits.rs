@@ -127,3 +127,18 @@ async fn g10_the_backlog_behind_a_long_hold_clears_without_tracking() {
         assert!(waiting <= 1, "{waiting} calls of {count} handles are still waiting");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn g10_an_outranked_call_claims_priority_as_soon_as_the_older_call_has_left() {
+    let (nodes, redlock) = held_without_tracking(Retry::between(5 * MS, 5 * MS));
+    let _waiter = spawn_waiter(&redlock);
+    sleep(2 * SECOND).await;
+    let claim = nodes[0].keys().into_iter().find(|key| key != "r").expect("the call has a claim");
+    for round in 0..5 {
+        on_all(&nodes, &["SET", &claim, "1 older", "PX", "60000"]);
+        sleep(100 * MS).await;
+        on_all(&nodes, &["DEL", &claim]);
+        sleep(50 * MS).await;
+        assert!(nodes[0].keys().contains(&claim), "round {round}");
+    }
+}

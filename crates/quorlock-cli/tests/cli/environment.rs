@@ -8,11 +8,11 @@ use std::{env, fs};
 /// The variables that are passed on, because programs need them to run or to record coverage.
 const INHERITED: [&str; 4] = ["LD_LIBRARY_PATH", "LLVM_PROFILE_FILE", "TMPDIR", "TZDIR"];
 
-/// A home directory with an empty configuration file, which hides `/etc/quorlock.toml`.
+/// A home directory with a configuration file that only hides `/etc/quorlock.toml`.
 static HOME: LazyLock<PathBuf> = LazyLock::new(|| {
     let home = quorlock_testkit::scratch_folder().unwrap();
     fs::create_dir(home.join(".config")).unwrap();
-    fs::write(home.join(".config/quorlock.toml"), "").unwrap();
+    fs::write(home.join(".config/quorlock.toml"), "prefix = ''").unwrap();
     home
 });
 
