@@ -45,13 +45,14 @@ fn a_blocking_guard_shows_its_resource_but_not_its_lock_value() {
 
 #[tokio::test(start_paused = true)]
 async fn a_release_report_names_each_node_with_its_outcome() {
-    let (nodes, _net, builder) = pipes(3);
+    let (nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     nodes[0].crash();
     nodes[2].slow(5 * MS);
     redlock.connect().await.unwrap();
     let report = redlock.lock("a").await.unwrap().release().await.unwrap();
-    let expected = "node-0:6379/0: not held; node-1:6379/0: deleted; node-2:6379/0: no reply yet";
+    let expected = "node-0:6379/0: not held; node-1:6379/0: deleted; node-2:6379/0: no reply yet; \
+                    node-3:6379/0: deleted; node-4:6379/0: deleted";
     assert_eq!(report.to_string(), expected);
 
     let (first, _second) = (redlock.read("b").await.unwrap(), redlock.read("b").await.unwrap());

@@ -9,7 +9,7 @@ use std::{env, fs};
 const INHERITED: [&str; 4] = ["LD_LIBRARY_PATH", "LLVM_PROFILE_FILE", "TMPDIR", "TZDIR"];
 
 /// A home directory with a configuration file that only hides `/etc/quorlock.toml`.
-static HOME: LazyLock<PathBuf> = LazyLock::new(|| {
+pub(crate) static HOME: LazyLock<PathBuf> = LazyLock::new(|| {
     let home = quorlock_testkit::scratch_folder().unwrap();
     fs::create_dir(home.join(".config")).unwrap();
     fs::write(home.join(".config/quorlock.toml"), "prefix = ''").unwrap();

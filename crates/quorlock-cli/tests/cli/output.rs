@@ -11,6 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use quorlock::Redlock;
 use serde_json::{Value, json};
 
+use crate::environment::HOME;
 use crate::support::{Nodes, Started, text, until};
 
 /// Returns `quorlock LINE`. `line` is split at spaces.
@@ -315,7 +316,10 @@ fn status_and_doctor_describe_each_node() {
     });
     let expected = json!({
         "granting": 1, "quorum": 1, "nodes": [node],
-        "settings": { "nodes": "QUORLOCK_NODES", "time_limit": "QUORLOCK_TIME_LIMIT" },
+        "settings": {
+            "nodes": "QUORLOCK_NODES", "time_limit": "QUORLOCK_TIME_LIMIT",
+            "prefix": format!("{}/.config/quorlock.toml:1", HOME.display()),
+        },
         // The `doctor` module tests these.
         "findings": report["findings"],
     });
