@@ -98,7 +98,7 @@ fn a_forced_release_spares_a_key_that_has_lost_its_expiry_during_the_prompt() {
 fn a_forced_release_that_the_node_rejects_exits_with_75() {
     let nodes = Nodes::with(1, "");
     let value = replace_holder(&nodes);
-    let script = include_str!("../../src/commands/admin/force.lua");
+    let script = quorlock::seam::scripts::FORCE;
     let rule =
         Action::reject("ERR rejected").when(move |words| words.iter().any(|it| it == script));
     let proxy = CommandProxy::start(nodes.first_address(), rule);

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::future::join_all;
+use quorlock::seam::scripts::FORCE;
 use quorlock::{Error, Holder, NodeErrorKind, Redlock};
 use tokio::time::{sleep, timeout};
 
@@ -150,7 +151,7 @@ pub(crate) fn force(config: &Config, name: &str, confirm: &ConfirmArgs) -> Resul
 /// Deletes `key` from `node` if one of the clients in `ids` holds it. Prints a warning if the
 /// request fails.
 async fn delete(redlock: &Redlock, node: &str, key: &str, ids: &[String]) {
-    let mut script = vec!["EVAL", include_str!("force.lua"), "1", key];
+    let mut script = vec!["EVAL", FORCE, "1", key];
     script.extend(ids.iter().map(String::as_str));
     let why = match timeout(DELETE_TIMEOUT, redlock.raw_command(node, &script)).await {
         Ok(Ok(_)) => return,

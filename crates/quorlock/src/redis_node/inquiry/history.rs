@@ -44,7 +44,8 @@ impl HistoryStore for Inquirer {
     }
 
     fn forget(self: Arc<Self>, job: &JobKeys<'_>, latest_run_key: &str) -> PendingReply<bool> {
-        let deleted = queue(Arc::clone(&self), redis::cmd("DEL").arg(latest_run_key).take(), drop);
+        let delete = self.node.with_copies(redis::cmd("DEL").arg(latest_run_key).take());
+        let deleted = queue(Arc::clone(&self), delete, drop);
         let was_known = queue(self, history_commands::forget(job), history_commands::was_known);
         Box::pin(async move {
             match join(deleted, was_known).await {

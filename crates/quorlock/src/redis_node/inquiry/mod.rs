@@ -108,15 +108,16 @@ impl Inquirer {
         let is_cached = previous.ptr_eq(&current);
         let node = Arc::clone(&self.node);
         self.run(async move {
+            let command = |form| node.with_copies(holders::command(&keys, listing, form));
             if is_cached {
-                let command = holders::command(&keys, listing, Form::SetOrEvalsha);
+                let command = command(Form::SetOrEvalsha);
                 let reply = connection.pipeline.inquire(&command, node.clock.now()).await;
                 // The server may have dropped the script, or the user may be allowed only `EVAL`.
                 if !reply.as_ref().is_some_and(|reply| has_code(reply, &["NOSCRIPT", "NOPERM"])) {
                     return interpret(&node, &connection, reply);
                 }
             }
-            send(&node, &connection, &holders::command(&keys, listing, Form::Eval)).await
+            send(&node, &connection, &command(Form::Eval)).await
         })
         .await
     }

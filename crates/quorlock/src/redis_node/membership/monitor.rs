@@ -18,8 +18,9 @@ use crate::redis_node::protocol::values::words;
 use crate::runtime::clock::saturating_add;
 
 /// The interval between checks of a node that may evict locks. Polling is necessary because servers
-/// do not report changes to their eviction policy.
-const EVICTION_RECHECK: Duration = Duration::from_secs(30);
+/// do not report changes to their eviction policy. No version may raise this, because the quarantine
+/// after an eviction relies on it.
+pub(super) const EVICTION_RECHECK: Duration = Duration::from_secs(30);
 /// The interval at which a membership record that may be evicted is read.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -1,6 +1,7 @@
 //! Encodes requests as Redis commands, and interprets the replies. Nothing here performs I/O.
 
 pub(crate) mod command;
+pub(crate) mod copies;
 pub(crate) mod history_commands;
 pub(crate) mod holders;
 pub(crate) mod reply;

@@ -14,7 +14,7 @@ fn request_for(verb: Verb, resources: &[&str]) -> NodeRequest {
 
 fn packed(request: &NodeRequest, form: Form) -> String {
     let mut packed = Vec::new();
-    pack(request, form, None, &mut packed);
+    pack(request, form, None, None, &mut packed);
     String::from_utf8(packed).unwrap()
 }
 

@@ -5,7 +5,7 @@
 -- ARGV     The client IDs. An empty ID stands for a client of another lock library, and matches
 --          any value. An exclusive lock's value starts with the ID. A read lock's value has a
 --          line of the form `EXPIRY ID:...` for each reader, except for those in the sorted set
---          that the library's `readers.lua` describes. A line with the nil UUID stands for them.
+--          that `readers.lua` describes. A line with the nil UUID stands for them.
 --
 -- Returns 1 if the key was deleted, otherwise 0. A key without an expiry is not a lock, and is
 -- never deleted.
