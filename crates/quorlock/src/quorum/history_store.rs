@@ -25,6 +25,9 @@ pub(crate) trait HistoryStore: Send + Sync {
     /// Deletes a job's history and the record of its latest run. Returns whether the node had a history.
     fn forget(self: Arc<Self>, job: &JobKeys<'_>, latest_run_key: &str) -> PendingReply<bool>;
 
+    /// Copies a completion record that has just been written, if the server may evict it later.
+    fn copy_record(self: Arc<Self>, _key: &[u8]) {}
+
     /// Runs a script that exports or imports records, and that replies with an array of strings.
     fn eval(
         self: Arc<Self>,

@@ -13,6 +13,7 @@ use crate::quorum::history_store::{
     HistoryStore, JobKeys, PendingReply, ReadEntries, StoredEntry, WriteEntry,
 };
 use crate::redis_node::inquiry::Inquirer;
+use crate::redis_node::protocol::copies::Scope;
 use crate::redis_node::protocol::history_commands;
 use crate::redis_node::protocol::reply::unexpected;
 use crate::redis_node::protocol::values::flatten;
@@ -44,7 +45,8 @@ impl HistoryStore for Inquirer {
     }
 
     fn forget(self: Arc<Self>, job: &JobKeys<'_>, latest_run_key: &str) -> PendingReply<bool> {
-        let delete = self.node.with_copies(redis::cmd("DEL").arg(latest_run_key).take());
+        let delete = redis::cmd("DEL").arg(latest_run_key).take();
+        let delete = self.node.with_copies(Scope::Records, delete);
         let deleted = queue(Arc::clone(&self), delete, drop);
         let was_known = queue(self, history_commands::forget(job), history_commands::was_known);
         Box::pin(async move {
@@ -54,6 +56,13 @@ impl HistoryStore for Inquirer {
                 (_, was_known) => was_known,
             }
         })
+    }
+
+    fn copy_record(self: Arc<Self>, key: &[u8]) {
+        if self.node.copies().is_some_and(|it| it.scope == Scope::Ahead) {
+            let read = self.node.with_copies(Scope::Ahead, redis::cmd("GET").arg(key).take());
+            drop(queue(self, read, drop));
+        }
     }
 
     fn eval(

@@ -13,14 +13,11 @@ use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::eligibility::{NodeCheck, RECHECK};
 use crate::redis_node::core::session::OwnRecord;
 use crate::redis_node::group::Group;
-use crate::redis_node::membership::quarantine::{CheckReason, Checker};
+use crate::redis_node::membership::quarantine::{CheckReason, Checker, EVICTION_RECHECK};
+use crate::redis_node::protocol::copies::Scope;
 use crate::redis_node::protocol::values::words;
 use crate::runtime::clock::saturating_add;
 
-/// The interval between checks of a node that may evict locks. Polling is necessary because servers
-/// do not report changes to their eviction policy. No version may raise this, because the quarantine
-/// after an eviction relies on it.
-pub(super) const EVICTION_RECHECK: Duration = Duration::from_secs(30);
 /// The interval at which a membership record that may be evicted is read.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -145,14 +142,19 @@ impl Monitor {
         }
     }
 
-    /// Keeps reading the membership record. A full cache would otherwise evict it as unused, which
-    /// starts a quarantine.
+    /// Keeps reading the membership record and the keys of the copies. A full cache would otherwise
+    /// evict them as unused, which starts a quarantine.
     async fn keep_record_in_use(&self, connection: &Connection) -> Infallible {
         let checker = self.checker.as_ref().filter(|checker| !checker.address.waives_quarantine);
         if let Some(checker) = checker {
             loop {
                 self.node.sleep(TOUCH_INTERVAL).await;
-                drop(connection.pipeline.ask(words(&["GET", &checker.expected.record_key])).await);
+                let pipeline = &connection.pipeline;
+                if let Some(copies) = self.node.copies().filter(|it| it.scope == Scope::Locks) {
+                    pipeline.send(&words(&["GET", &format!("{}:evictions", copies.base)]));
+                    pipeline.send(&words(&["ZRANK", &format!("{}:copies", copies.base), ""]));
+                }
+                drop(pipeline.ask(words(&["GET", &checker.expected.record_key])).await);
             }
         }
         pending().await
