@@ -70,7 +70,7 @@ fn a_cache_keeps_its_settings_and_its_replica() {
 
 #[test]
 fn the_fix_is_conditional_for_a_user_that_cannot_sample_keys() {
-    let Some(server) = Server::start("maxmemory 100mb\nmaxmemory-policy volatile-lru") else {
+    let Some(server) = Server::start("maxmemory 100mb\nmaxmemory-policy allkeys-lru") else {
         return;
     };
     let user = format!("ACL SETUSER locks on >secret {} -scan", quorlock_testkit::rights());

@@ -98,7 +98,7 @@ fn doctor_reports_a_server_without_the_commands_of_redis_6_2() {
 
 #[test]
 fn doctor_does_not_recommend_config_to_a_server_without_it() {
-    let config = "maxmemory 64mb\nmaxmemory-policy volatile-lru\nrename-command CONFIG \"\"";
+    let config = "maxmemory 64mb\nmaxmemory-policy allkeys-lru\nrename-command CONFIG \"\"";
     let Some(server) = Server::start(config) else { return };
     server.run(&["SET", "quorlock:done:a 1", "1"]);
     let output =
