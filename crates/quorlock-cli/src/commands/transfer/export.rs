@@ -219,7 +219,9 @@ async fn scan(node: &Node<'_>, cursor: Vec<u8>) -> Result<Vec<Vec<u8>>, NodeErro
 }
 
 async fn read_strings(node: &mut Node<'_>, keys: &[&[u8]]) -> Result<Vec<Record>, NodeError> {
-    let reply = node.store.run_script(READ_STRINGS, keys, &[argument(MAX_VALUE_BYTES)]).await?;
+    let copies = argument(format_args!("quorlock:queue:{}:copies", node.prefix));
+    let args = [argument(MAX_VALUE_BYTES), copies];
+    let reply = node.store.run_script(READ_STRINGS, keys, &args).await?;
     if reply.len() != 2 * keys.len() {
         return Err(node.unexpected_reply());
     }
