@@ -48,12 +48,17 @@ def is_lua_code(line: str) -> bool:
     return not re.fullmatch(r"\s*(--.*|end\)?|else|local function .*|local \w+(, \w+)*)?\s*", line)
 
 
+def without_comments(script: str) -> str:
+    """Removes what the library leaves out of a script that it wraps in `copies.lua`."""
+    return "".join(re.sub(r"^--.*", "", line.lstrip()) + "\n" for line in script.splitlines()).rstrip()
+
+
 def lua_coverage(recorded: Path, sources: Path) -> Coverage:
     """Returns the coverage of each Lua file. A recorded script concatenates several files."""
-    scripts = {path.stem: path.read_text(errors="replace") for path in recorded.glob("*.lua")}
+    scripts = {path.stem: without_comments(path.read_text(errors="replace")) for path in recorded.glob("*.lua")}
     coverage: Coverage = {}
     for path in sources.rglob("*.lua"):
-        text = path.read_text()
+        text = without_comments(path.read_text())
         offsets = {sha: script.count("\n", 0, script.index(text)) for sha, script in scripts.items() if text in script}
         coverage[path] = {
             number: any((recorded / f"{sha}.{offset + number}").exists() for sha, offset in offsets.items())

@@ -1,4 +1,6 @@
-//! Gives `quorlock export` and `quorlock import` access to the records on each node.
+//! Gives the commands that scan or import keys access to each node.
+
+use std::collections::BTreeSet;
 
 use futures::TryFutureExt;
 
@@ -52,6 +54,20 @@ impl RecordStore {
         let store = nodes.list[self.index].history().map_err(to_error)?;
         let reply = store.eval(script, keys, args).map_err(to_error);
         unless_frozen(&self.redlock, self.node_name(), reply).await
+    }
+
+    /// Returns the keys that begin with `start` and that a scan may miss, because they have been
+    /// evicted. A script that uses such a key finds it restored from its copy.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node is down or does not reply in time.
+    pub async fn copied_keys(&self, start: &str) -> Result<BTreeSet<Vec<u8>>, NodeError> {
+        let node = &self.redlock.client.nodes.list[self.index];
+        // A node that is refused has not told this client about its copies.
+        let Ok(store) = node.history() else { return Ok(BTreeSet::new()) };
+        let keys = store.copied_keys(start).map_err(|failure| NodeError::new(node.name(), failure));
+        unless_frozen(&self.redlock, self.node_name(), keys).await
     }
 
     /// Returns an error for a problem that the caller has found on this node.

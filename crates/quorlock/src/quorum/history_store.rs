@@ -1,5 +1,7 @@
 //! The requests with which a node stores and reads the history of jobs.
 
+use std::collections::BTreeSet;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,8 +27,16 @@ pub(crate) trait HistoryStore: Send + Sync {
     /// Deletes a job's history and the record of its latest run. Returns whether the node had a history.
     fn forget(self: Arc<Self>, job: &JobKeys<'_>, latest_run_key: &str) -> PendingReply<bool>;
 
-    /// Copies a completion record that has just been written, if the server may evict it later.
-    fn copy_record(self: Arc<Self>, _key: &[u8]) {}
+    /// Returns the keys that begin with `start` and have copies, if the node may have evicted some. The
+    /// other methods restore such a key when they use it. This method queues nothing until it is polled.
+    fn copied_keys(self: Arc<Self>, _start: &str) -> PendingReply<BTreeSet<Vec<u8>>> {
+        Box::pin(ready(Ok(BTreeSet::new())))
+    }
+
+    /// Returns whether the node has recently evicted keys, and may have lost copies too.
+    fn may_have_lost_copies(&self) -> bool {
+        false
+    }
 
     /// Runs a script that exports or imports records, and that replies with an array of strings.
     fn eval(

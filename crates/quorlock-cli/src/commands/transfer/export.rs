@@ -10,7 +10,7 @@ use quorlock::NodeError;
 use quorlock::seam::cli::describe_file_error;
 use quorlock::seam::cli::history::{HISTORY_PREFIX, JOB_INDEX_PREFIX, MAX_JOBS};
 use quorlock::seam::cli::transfer::RecordStore;
-use quorlock::seam::cli::{MAX_KEY_BYTES, majority};
+use quorlock::seam::cli::{MAX_KEY_BYTES, RESERVED_PREFIX, majority};
 
 use super::destination::Destination;
 use super::format::{Header, Trailer, to_line};
@@ -154,12 +154,13 @@ async fn export_node(node: &mut Node<'_>, output: &mut Output<'_>) -> Result<(),
     let identity = node.identity().await?;
     let mut lists = BTreeSet::new();
     let mut scheduled_histories = BTreeSet::new();
-    let mut cursor = argument(0);
+    // These come first, because the scan would miss one that is evicted while it runs.
+    let copied = node.store.copied_keys(RESERVED_PREFIX).await?;
+    let mut keys = Vec::from_iter(copied.iter().cloned());
+    let mut cursor = Some(argument(0));
     loop {
-        let reply = scan(node, cursor).await?;
-        let (next, keys) = reply.split_first().ok_or_else(|| node.unexpected_reply())?;
         let mut strings = Vec::new();
-        for key in keys {
+        for key in &keys {
             match Kind::of(key, node.prefix) {
                 Some(Kind::History) => {
                     let history = read_set(node, key, Kind::History).await?;
@@ -182,10 +183,11 @@ async fn export_node(node: &mut Node<'_>, output: &mut Output<'_>) -> Result<(),
             }
         }
         output.progress.show(output.count);
-        if next == b"0" {
-            break;
-        }
-        cursor = next.clone();
+        let Some(start) = cursor else { break };
+        let mut reply = scan(node, start).await?.into_iter();
+        let next = reply.next().ok_or_else(|| node.unexpected_reply())?;
+        cursor = Some(next).filter(|it| it != b"0");
+        keys = reply.filter(|key| !copied.contains(key)).collect();
     }
     for key in lists {
         let list = read_set(node, &key, Kind::JobList).await?;
@@ -219,9 +221,7 @@ async fn scan(node: &Node<'_>, cursor: Vec<u8>) -> Result<Vec<Vec<u8>>, NodeErro
 }
 
 async fn read_strings(node: &mut Node<'_>, keys: &[&[u8]]) -> Result<Vec<Record>, NodeError> {
-    let copies = argument(format_args!("quorlock:queue:{}:copies", node.prefix));
-    let args = [argument(MAX_VALUE_BYTES), copies];
-    let reply = node.store.run_script(READ_STRINGS, keys, &args).await?;
+    let reply = node.store.run_script(READ_STRINGS, keys, &[argument(MAX_VALUE_BYTES)]).await?;
     if reply.len() != 2 * keys.len() {
         return Err(node.unexpected_reply());
     }

@@ -2,7 +2,7 @@
 
 use quorlock::seam::cli::history::JOB_INDEX_PREFIX;
 use quorlock::seam::cli::membership_key;
-use quorlock::seam::cli::transfer::{COMPLETION_RECORD_PREFIX, RecordStore};
+use quorlock::seam::cli::transfer::{COMPLETION_RECORD_PREFIX, COPY_FORMAT, RecordStore};
 use quorlock::{NodeError, NodeErrorKind};
 
 use super::record::split_key;
@@ -21,6 +21,7 @@ pub(super) struct Identity {
     process: Vec<u8>,
     intact_since: Option<u64>,
     pub(super) evicted_keys: Option<u64>,
+    pub(super) are_records_copied: bool,
 }
 
 impl<'a> Node<'a> {
@@ -34,14 +35,20 @@ impl<'a> Node<'a> {
 
     /// Fails while a cluster migrates the slot, because a scan would miss the keys that have moved.
     pub(super) async fn identity(&self) -> Result<Identity, NodeError> {
-        let script = include_str!("lua/identity.lua");
+        let script = [COPY_FORMAT, include_str!("lua/identity.lua")].concat();
         // No record has an empty name, but the documented ACL permissions cover this key.
         let absent = format!("{COMPLETION_RECORD_PREFIX}{}", self.prefix);
         let keys = scan_keys(self.prefix, &absent);
         let keys: Vec<_> = keys.iter().map(String::as_bytes).collect();
-        let reply = self.store.run_script(script, &keys, &[]).await?;
-        let [process, since, evicted] = reply.try_into().map_err(|_| self.unexpected_reply())?;
-        Ok(Identity { process, intact_since: number(&since), evicted_keys: number(&evicted) })
+        let reply = self.store.run_script(&script, &keys, &[]).await?;
+        let [process, since, evicted, copied] =
+            reply.try_into().map_err(|_| self.unexpected_reply())?;
+        Ok(Identity {
+            process,
+            intact_since: number(&since),
+            evicted_keys: number(&evicted),
+            are_records_copied: !copied.is_empty(),
+        })
     }
 
     /// Returns the current identity, or fails if the node has restarted, failed over or been flushed

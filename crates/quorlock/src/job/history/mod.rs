@@ -104,9 +104,30 @@ impl History {
     /// Returns the names of the jobs. The handle must be connected.
     pub async fn names(&self) -> Replies<BTreeSet<String>> {
         let index_key = self.index_key();
-        let replies = self.send(|store| store.names(&index_key, MAX_JOBS));
+        let start = self.key("");
+        let replies = self.send(|store| {
+            let listed = Arc::clone(&store).names(&index_key, MAX_JOBS);
+            // The index itself has no copy.
+            let copied = store.copied_keys(&start);
+            let start = start.clone();
+            Box::pin(async move {
+                let mut names = listed.await?;
+                for key in copied.await? {
+                    let name = key.strip_prefix(start.as_bytes()).unwrap_or_default();
+                    names.push(String::from_utf8_lossy(name).into_owned());
+                }
+                Ok(names)
+            })
+        });
         let replies = collect(Arc::clone(&self.client), replies).await;
         replies.map(|all| all.into_iter().flat_map(|(_, names)| names).collect())
+    }
+
+    /// Returns the nodes that have recently evicted keys, and may have lost whole histories.
+    pub fn lossy_nodes(&self) -> Vec<Arc<str>> {
+        let nodes = self.client.nodes.list.iter();
+        let lossy = nodes.filter(|node| node.history().is_ok_and(|it| it.may_have_lost_copies()));
+        lossy.map(|node| Arc::clone(node.name())).collect()
     }
 
     /// Returns up to `limit` of the latest attempts of a job, together with as many of its

@@ -1,5 +1,6 @@
 //! Stores and reads the history of jobs on one node.
 
+use std::collections::BTreeSet;
 use std::convert::identity;
 use std::future::ready;
 use std::sync::Arc;
@@ -13,18 +14,33 @@ use crate::quorum::history_store::{
     HistoryStore, JobKeys, PendingReply, ReadEntries, StoredEntry, WriteEntry,
 };
 use crate::redis_node::inquiry::Inquirer;
-use crate::redis_node::protocol::copies::Scope;
 use crate::redis_node::protocol::history_commands;
 use crate::redis_node::protocol::reply::unexpected;
+use crate::redis_node::protocol::scripts::COPIED_KEYS;
 use crate::redis_node::protocol::values::flatten;
+
+/// The number of members of the set of copies that one script examines.
+const MEMBERS_PER_PAGE: i64 = 2_000;
+/// How many of them the next script examines again, because a removed copy moves all earlier ones.
+const PAGE_OVERLAP: i64 = 200;
 
 impl HistoryStore for Inquirer {
     fn write(self: Arc<Self>, write: &WriteEntry<'_>) -> PendingReply<()> {
-        queue(self, history_commands::write(write), drop)
+        let command = self.node.with_copies_of_records(history_commands::write(write));
+        queue(self, command, drop)
     }
 
     fn read(self: Arc<Self>, read: &ReadEntries<'_>) -> PendingReply<Vec<StoredEntry>> {
-        queue(self, history_commands::read(read), history_commands::entries_in)
+        let command = history_commands::read(read);
+        let entries = queue(Arc::clone(&self), command.clone(), history_commands::entries_in);
+        Box::pin(async move {
+            // The wrapper is much longer than this script, and most histories do not need it.
+            let entries = entries.await?;
+            match self.node.copies().filter(|it| it.has_evicted && entries.is_empty()) {
+                Some(it) => queue(self, it.wrap(&command), history_commands::entries_in).await,
+                None => Ok(entries),
+            }
+        })
     }
 
     fn names(self: Arc<Self>, index_key: &str, limit: usize) -> PendingReply<Vec<String>> {
@@ -46,9 +62,10 @@ impl HistoryStore for Inquirer {
 
     fn forget(self: Arc<Self>, job: &JobKeys<'_>, latest_run_key: &str) -> PendingReply<bool> {
         let delete = redis::cmd("DEL").arg(latest_run_key).take();
-        let delete = self.node.with_copies(Scope::Records, delete);
+        let delete = self.node.with_copies_of_records(delete);
         let deleted = queue(Arc::clone(&self), delete, drop);
-        let was_known = queue(self, history_commands::forget(job), history_commands::was_known);
+        let forget = self.node.with_copies_of_records(history_commands::forget(job));
+        let was_known = queue(self, forget, history_commands::was_known);
         Box::pin(async move {
             match join(deleted, was_known).await {
                 // A user without scheduled jobs needs no permission for that key.
@@ -58,11 +75,35 @@ impl HistoryStore for Inquirer {
         })
     }
 
-    fn copy_record(self: Arc<Self>, key: &[u8]) {
-        if self.node.copies().is_some_and(|it| it.scope == Scope::Ahead) {
-            let read = self.node.with_copies(Scope::Ahead, redis::cmd("GET").arg(key).take());
-            drop(queue(self, read, drop));
-        }
+    fn copied_keys(self: Arc<Self>, start: &str) -> PendingReply<BTreeSet<Vec<u8>>> {
+        let start = start.to_owned();
+        Box::pin(async move {
+            let mut keys = BTreeSet::new();
+            let Some(copies) = self.node.copies().filter(|it| it.has_evicted) else {
+                return Ok(keys);
+            };
+            // Count from the end, because the copies of locks come and go at the start.
+            let mut last = -1;
+            loop {
+                let mut command = redis::cmd("EVAL");
+                command.arg(COPIED_KEYS).arg(1).arg(copies.set_key()).arg(&start);
+                command.arg(last - MEMBERS_PER_PAGE + 1).arg(last);
+                let reply = queue(Arc::clone(&self), command, identity).await?;
+                let page: Vec<Vec<u8>> =
+                    redis::from_redis_value_ref(&reply).map_err(|_| unexpected(&reply))?;
+                let mut page = page.into_iter();
+                let is_full = page.next() == Some(MEMBERS_PER_PAGE.to_string().into_bytes());
+                keys.extend(page);
+                if !is_full {
+                    return Ok(keys);
+                }
+                last -= MEMBERS_PER_PAGE - PAGE_OVERLAP;
+            }
+        })
+    }
+
+    fn may_have_lost_copies(&self) -> bool {
+        self.node.copies().is_some_and(|it| it.has_gaps)
     }
 
     fn eval(
@@ -72,7 +113,7 @@ impl HistoryStore for Inquirer {
         args: &[Vec<u8>],
     ) -> PendingReply<Vec<Vec<u8>>> {
         let command = redis::cmd("EVAL").arg(script).arg(keys.len()).arg(keys).arg(args).take();
-        let reply = queue(Arc::clone(&self), command, identity);
+        let reply = queue(Arc::clone(&self), self.node.with_copies_of_records(command), identity);
         Box::pin(async move {
             let reply = tokio::select! {
                 biased;

@@ -20,7 +20,6 @@ use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::eligibility::Eligibility;
 use crate::redis_node::core::outbox::MAX_IN_FLIGHT;
 use crate::redis_node::protocol::command::Form;
-use crate::redis_node::protocol::copies::Scope;
 use crate::redis_node::protocol::holders::{self, holders_in};
 use crate::redis_node::protocol::reply::{failure, unexpected};
 #[cfg(feature = "schedule")]
@@ -109,8 +108,7 @@ impl Inquirer {
         let is_cached = previous.ptr_eq(&current);
         let node = Arc::clone(&self.node);
         self.run(async move {
-            let command =
-                |form| node.with_copies(Scope::Locks, holders::command(&keys, listing, form));
+            let command = |form| node.with_copies_of_locks(holders::command(&keys, listing, form));
             if is_cached {
                 let command = command(Form::SetOrEvalsha);
                 let reply = connection.pipeline.inquire(&command, node.clock.now()).await;

@@ -14,7 +14,6 @@ use crate::redis_node::core::eligibility::{NodeCheck, RECHECK};
 use crate::redis_node::core::session::OwnRecord;
 use crate::redis_node::group::Group;
 use crate::redis_node::membership::quarantine::{CheckReason, Checker, EVICTION_RECHECK};
-use crate::redis_node::protocol::copies::Scope;
 use crate::redis_node::protocol::values::words;
 use crate::runtime::clock::saturating_add;
 
@@ -150,9 +149,9 @@ impl Monitor {
             loop {
                 self.node.sleep(TOUCH_INTERVAL).await;
                 let pipeline = &connection.pipeline;
-                if let Some(copies) = self.node.copies().filter(|it| it.scope == Scope::Locks) {
-                    pipeline.send(&words(&["GET", &format!("{}:evictions", copies.base)]));
-                    pipeline.send(&words(&["ZRANK", &format!("{}:copies", copies.base), ""]));
+                if let Some(copies) = self.node.copies().filter(|it| it.include_locks()) {
+                    pipeline.send(&words(&["GET", &copies.count_key()]));
+                    pipeline.send(&words(&["ZRANK", &copies.set_key(), ""]));
                 }
                 drop(pipeline.ask(words(&["GET", &checker.expected.record_key])).await);
             }

@@ -5,65 +5,99 @@ use std::sync::LazyLock;
 
 use redis::{Arg, Cmd};
 
-use crate::redis_node::protocol::scripts::{self, HOLDERS_WITH_HASH, loaded};
+use crate::quorum::message::{NodeRequest, Verb};
+use crate::redis_node::protocol::scripts::{self, COMMAND_WITH_COPIES, HOLDERS_WITH_HASH, loaded};
 
-/// The script that stands for a command that is not a script.
-const PLAIN: &str = "return redis.call(unpack(ARGV))";
-
-/// The source and hash of each wrapped script, by the hash of its body. That of [`PLAIN`] has the
-/// empty key.
-pub(crate) static WRAPPED: LazyLock<BTreeMap<&[u8], (String, String)>> = LazyLock::new(|| {
+/// The source and hash of each wrapped script for locks, by the hash of its body. They are preloaded
+/// only on a server whose locks have copies.
+pub(crate) static LOCK_SCRIPTS: LazyLock<BTreeMap<&[u8], (String, String)>> = LazyLock::new(|| {
     use loaded::{ACQUIRE, ACQUIRE_FENCED, CERTIFY, EXPIRE, EXTEND, LEAVE, READ, RELEASE, REPAIR};
-    let writers = [&ACQUIRE, &ACQUIRE_FENCED, &CERTIFY, &EXTEND, &REPAIR, &RELEASE, &EXPIRE];
-    let all = writers.into_iter().chain([&READ, &LEAVE, &HOLDERS_WITH_HASH]);
-    let bodies = all.map(|script| (script.1.as_bytes(), script.0)).chain([(&b""[..], PLAIN)]);
-    let with_hash = |source: String| {
+    let exclusive = [&ACQUIRE, &ACQUIRE_FENCED, &CERTIFY, &EXTEND, &REPAIR, &RELEASE, &EXPIRE];
+    let mut wrapped = BTreeMap::new();
+    for script in exclusive.into_iter().chain([&READ, &LEAVE, &HOLDERS_WITH_HASH]) {
+        let (body, body_hash) = &**script;
+        let source = scripts::with_copies(body);
         let hash = redis::Script::new(&source).get_hash().to_owned();
-        (source, hash)
-    };
-    bodies.map(|(key, body)| (key, with_hash(scripts::with_copies(body)))).collect()
+        wrapped.insert(body_hash.as_bytes(), (source, hash));
+    }
+    wrapped
 });
 
-/// Which requests go through `copies.lua`. Each scope includes the previous one's copies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Scope {
-    /// None. The server may evict keys later, so a job's record is copied after it has been written.
-    Ahead,
-    /// Those for the records of jobs, because the server has evicted keys at some time.
-    Records,
-    /// Also those for locks, so that acquires need not compare the count of evicted keys.
-    Locks,
-}
-
-/// The sorted set in which clients keep copies of their keys, on a server that may evict them.
-#[derive(Debug, PartialEq, Eq)]
+/// The sorted set in which clients keep copies of their keys.
+///
+/// The records and histories of jobs have copies as soon as a server may evict keys. Locks have them
+/// from its first eviction on, and their acquires then need not compare the count of evicted keys.
+#[derive(Debug)]
 pub(crate) struct Copies {
-    /// The start of the set's key.
+    /// The start of the keys of the set and of the count of evictions.
     pub(crate) base: String,
-    pub(crate) scope: Scope,
     /// When clients began to copy locks, by the server's clock. This tells the set from a later one.
-    pub(crate) started: u64,
+    pub(crate) locks_since: Option<u64>,
+    /// Whether the copy may be all that is left of a key.
+    pub(crate) has_evicted: bool,
     /// Whether a missing record may have been evicted just now, along with its copy.
     pub(crate) has_gaps: bool,
 }
 
 impl Copies {
-    /// Wraps `command`, which is either a script call or has one key as its first argument. The
-    /// latter is sent with `EVAL` if `is_eval` is set.
-    pub(crate) fn wrap(&self, command: &Cmd, is_eval: bool, own: &[u8], is_acquire: bool) -> Cmd {
-        let bytes = |arg| if let Arg::Simple(bytes) = arg { bytes } else { &[][..] };
-        let words: Vec<&[u8]> = command.args_iter().map(bytes).collect();
-        let source = |body| scripts::with_copies(&String::from_utf8_lossy(body));
-        let mut call = Cmd::new();
-        match words[0] {
-            b"EVALSHA" => call.arg("EVALSHA").arg(&WRAPPED[words[1]].1).arg(&words[2..]),
-            b"EVAL" => call.arg("EVAL").arg(source(words[1])).arg(&words[2..]),
-            _ if is_eval => {
-                call.arg("EVAL").arg(source(PLAIN.as_bytes())).arg(1).arg(words[1]).arg(&words)
-            }
-            _ => call.arg("EVALSHA").arg(&WRAPPED[&b""[..]].1).arg(1).arg(words[1]).arg(&words),
-        };
-        let started = if is_acquire { self.started.to_string() } else { String::new() };
-        call.arg(&self.base).arg(started).arg(own).take()
+    pub(crate) fn set_key(&self) -> String {
+        format!("{}:copies", self.base)
     }
+
+    pub(crate) fn count_key(&self) -> String {
+        format!("{}:evictions", self.base)
+    }
+
+    pub(crate) fn include_locks(&self) -> bool {
+        self.locks_since.is_some()
+    }
+
+    /// Returns whether a request with this verb has to be wrapped. The keys of waiting calls need no
+    /// copies, because they only decide who tries next.
+    pub(crate) fn apply_to(&self, verb: Verb) -> bool {
+        let is_for_waiting =
+            verb.is_for_ordering() || matches!(verb, Verb::HoldBack { .. } | Verb::AdmitReaders);
+        verb.is_for_record() || self.include_locks() && !is_for_waiting
+    }
+
+    /// Wraps the `command` for `request`. If that is no script, `is_eval` selects `EVAL` for it.
+    pub(crate) fn wrap_request(&self, command: &Cmd, request: &NodeRequest, is_eval: bool) -> Cmd {
+        let mut call = wrap_script(command, is_eval);
+        call.arg(&self.base);
+        match request.verb {
+            Verb::Acquire => call.arg(self.locks_since),
+            Verb::Release | Verb::Undo => call.arg("release"),
+            _ => call.arg(""),
+        };
+        call.arg(&request.lock_value.bytes()[..]);
+        call
+    }
+
+    /// Wraps a `command` that is not part of a lock.
+    pub(crate) fn wrap(&self, command: &Cmd) -> Cmd {
+        wrap_script(command, true).arg(&self.base).arg("").arg("").take()
+    }
+}
+
+/// Returns the wrapped form of `command`, without the wrapper's own arguments. `command` either calls
+/// a script, or has one key as its first argument.
+fn wrap_script(command: &Cmd, is_eval: bool) -> Cmd {
+    let bytes = |arg| if let Arg::Simple(bytes) = arg { bytes } else { &[][..] };
+    let words: Vec<&[u8]> = command.args_iter().map(bytes).collect();
+    let (source, hash) = &*COMMAND_WITH_COPIES;
+    let mut call = Cmd::with_capacity(16, 512);
+    match words[..] {
+        [b"EVALSHA", body_hash, ref arguments @ ..] => {
+            let hash = LOCK_SCRIPTS.get(body_hash).map(|(_, hash)| hash);
+            debug_assert!(hash.is_some(), "only the scripts for locks are called by their hash");
+            call.arg("EVALSHA").arg(hash).arg(arguments)
+        }
+        [b"EVAL", body, ref arguments @ ..] => {
+            let source = scripts::with_copies(&String::from_utf8_lossy(body));
+            call.arg("EVAL").arg(source).arg(arguments)
+        }
+        _ if is_eval => call.arg("EVAL").arg(source).arg(1).arg(words.get(1)).arg(&words),
+        _ => call.arg("EVALSHA").arg(hash).arg(1).arg(words.get(1)).arg(&words),
+    };
+    call
 }

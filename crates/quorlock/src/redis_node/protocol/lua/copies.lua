@@ -1,33 +1,42 @@
 -- Runs another script, `body`, so that it sees no evictions. This script restores the evicted ones
--- among KEYS, runs `body`, and copies what `body` has written.
---
--- The copies are in one sorted set, which has no expiry. A `volatile-*` policy never evicts it. An
--- `allkeys-*` policy evicts all of it or nothing, and `join.lua` then starts a new one.
---
--- A copy consists of the members `LENGTH:KEY` and `LENGTH:KEY VALUE`. Both have its expiry as their
--- score, so they are adjacent. Once clients keep copies of locks, the first member of the set is empty,
--- and its score is the negated time at which they began to.
+-- among KEYS, runs `body`, and copies what `body` has written. See `copy_format.lua` for the copies.
 --
 -- KEYS  those of `body`. The set is not declared, so that a cluster with one shard needs no hash tag.
 -- ARGV  those of `body`, followed by:
---       - the start of the keys of the set and of the count of evictions (see `join.lua`)
---       - for an acquire, the time at which clients must have begun to copy locks, and otherwise nothing
+--       - the start of the keys of the set and of the count of evictions
+--       - for an acquire, the time at which clients must have begun to copy locks; `release` if the
+--         request ends a lock at once; and otherwise nothing
 --       - the caller's lock value, or nothing
 --
 -- Reply: that of `body`, or -2 if an acquire finds that some lock may have no copy.
 
--- Fence counters and the records of jobs outlive their locks, and could displace the cache. Counters
--- are therefore copied only briefly, and only the records that expire last keep their copies.
--- `join.lua` has the same limit.
-local BRIEFLY, MAX_RECORD_MEMBERS = 60000, 20000
-
-local own, started, base = table.remove(ARGV), tonumber(table.remove(ARGV)), table.remove(ARGV)
+local own, role, base = table.remove(ARGV), table.remove(ARGV), table.remove(ARGV)
 local set = base .. ':copies'
-local oldest = redis.pcall('ZRANGE', set, 0, 2 * #KEYS + 2, 'WITHSCORES')
-if started and (oldest[1] ~= '' or started ~= -oldest[2]
-  or not string.find(redis.call('GET', base .. ':evictions') or '', '^0%d')) then
+
+local function name_of(key)
+  return #key .. ':' .. key
+end
+
+-- The fast path for releasing one exclusive lock.
+if role == 'release' and #KEYS == 1 and redis.pcall('GET', KEYS[1]) == own then
+  local name = name_of(KEYS[1])
+  if redis.pcall('ZREM', set, name .. ' ' .. own) == 1 then
+    redis.call('ZREM', set, name)
+    return redis.call('DEL', KEYS[1])
+  end
+end
+
+-- A lock must not be granted or renewed without its copy. Other requests work without the set, which
+-- a restricted user cannot use.
+local is_for_lock = string.sub(KEYS[1], 1, 9) ~= 'quorlock:'
+local call = is_for_lock and role ~= 'release' and redis.call or redis.pcall
+local evictions = call('GET', base .. ':evictions')
+local oldest = call('ZRANGE', set, '0', 2 * #KEYS, 'WITHSCORES')
+local is_marked, started = has_mark(evictions), tonumber(role)
+if started and not (is_marked and oldest[1] == '' and -oldest[2] == started) then
   return -2
-elseif oldest.err then
+elseif oldest.err or is_for_lock and not is_marked then
+  -- Without the mark, other clients may have released a lock and left its copy.
   return body()
 end
 KEYS.has_copies = true
@@ -35,77 +44,180 @@ KEYS.has_copies = true
 -- A request adds at most two members per key, so this keeps up with any number of dead clients.
 local now = server_time()
 for i = oldest[1] == '' and 3 or 1, #oldest, 2 do
-  if tonumber(oldest[i + 1]) < now then
-    redis.call('ZREM', set, oldest[i])
+  if expiry_of_score(oldest[i + 1]) >= now then
+    break
+  end
+  redis.pcall('ZREM', set, oldest[i])
+end
+
+-- Stores a copy, and returns whether that has worked.
+local function store(name, value, expiry, is_record)
+  local score = is_record and expiry or expiry / 1000
+  return type(call('ZADD', set, score, name, score, name .. ' ' .. value)) == 'number'
+end
+
+-- The fast path for `SET key value NX PX ttl` on a key without a copy.
+if started and ARGV[1] == 'SET' then
+  local name = name_of(KEYS[1])
+  if not redis.call('ZRANK', set, name) then
+    local reply = body()
+    if reply then
+      store(name, own, now + ARGV[6])
+    end
+    return reply
   end
 end
 
--- A full server accepts this write, which has no effect, and then the script's other writes.
+-- A fence counter needs its copy only until the clocks of all clients have passed its value.
+local COUNTER_TTL = 60000
+
+-- Returns whether this user may write to the set. A full server accepts this write, which has no
+-- effect, and then the script's other writes.
 local function allow_writes()
-  redis.call('ZREM', set, ' ')
+  return call('ZREM', set, ' ') == 0
+end
+
+-- Returns whether a missing key may have been evicted. Otherwise, somebody has deleted it.
+local function may_have_evicted()
+  local stats = not evictions and redis.pcall('INFO', 'stats')
+  return type(stats) ~= 'string' or not string.find(stats, '\nevicted_keys:0\r')
+end
+
+-- Returns what the copy of `key` should contain, false if the key is missing, or a table if it has
+-- another type. Of a history, only the first and the last entry are copied, which are its latest
+-- success and its latest attempt.
+local function read(key, kind)
+  if kind ~= 'history' then
+    return value_of(key)
+  end
+  local first = redis.pcall('ZRANGE', key, 0, 0, 'WITHSCORES')
+  if not first[1] then
+    return first.err and first or false
+  end
+  local last = redis.call('ZRANGE', key, -1, -1, 'WITHSCORES')
+  return first[2] .. ' ' .. last[2] .. ' ' .. first[1] .. '\n' .. last[1]
+end
+
+local function write(key, kind, value, expiry)
+  local ttl = string.format('%.0f', expiry - now)
+  allow_writes()
+  if kind ~= 'history' then
+    return redis.call('SET', key, value, 'PX', ttl)
+  end
+  local first_score, last_score, first, last = string.match(value, '^(%S+) (%S+) (.-)\n(.*)$')
+  redis.call('ZADD', key, first_score, first, last_score, last)
+  redis.call('PEXPIRE', key, ttl)
 end
 
 local function is_read_lock(value)
   return type(value) == 'string' and string.sub(value, 1, #READERS) == READERS
 end
 
--- Restores `key` if it was evicted, and returns a function that brings its copy up to date.
-local function restore(key, kind)
-  local name = #key .. ':' .. key
-  local rank = redis.call('ZRANK', set, name)
-  local member, expiry = unpack(rank and redis.call('ZRANGE', set, rank + 1, rank + 1, 'WITHSCORES') or {})
-  local left = (expiry or 0) - now
-  local copy, before = left > 0 and string.sub(member, #name + 2), value_of(key)
-  -- A client that keeps no copies may have taken the evicted key, if only until it notices the
-  -- eviction. A writer's key denies everybody, but a reader's does not, so it is merged with the copy.
-  if copy and before ~= copy and (not before or is_read_lock(before)) then
-    local value = copy
-    for line in string.gmatch(is_read_lock(copy) and before or '', '\n[^\n]*') do
-      value = string.find(copy, line, 1, true) and value or value .. line
-      left = math.max(left, string.match(line, '%d+') - now)
+-- Returns the read lock `copy` with the further readers in `value`, and when the last one expires.
+local function merge_readers(copy, expiry, value)
+  for line in string.gmatch(value, '\n[^\n]*') do
+    if not string.find(copy, line, 1, true) then
+      copy = copy .. line
+      expiry = math.max(expiry, tonumber(string.match(line, '%d+')) or 0)
     end
-    allow_writes()
-    redis.call('SET', key, value, 'PX', string.format('%.0f', left))
-    before = copy
   end
-  return function()
-    local value = value_of(key)
-    -- A record that was written without this script gets its copy when it is read.
-    local is_own = kind == 'done' and value and value ~= copy or own ~= '' and type(value) == 'string' and string.find(value, own, 1, true)
-    -- Never copy another program's key, and never drop a lock's copy for a key that has displaced it.
-    if type(value) == 'table' or value == before and not is_own or kind == 'lock' and copy and before ~= copy then
-      return
-    end
-    local ttl = value and redis.call('PTTL', key) or 0
-    ttl = kind == 'fence' and math.min(ttl, BRIEFLY) or ttl
-    local new_member = ttl > 0 and name .. ' ' .. value
-    if new_member then
-      -- Redis 6.2 lets time pass during a script, and a copy must not expire before its key.
-      local score = string.format('%.0f', server_time() + ttl)
-      if value == before then
-        allow_writes()
-      end
-      redis.call('ZADD', set, score, name, score, new_member)
-    end
-    if member and member ~= new_member then
-      redis.call('ZREM', set, member, new_member and member or name)
-    end
-    local excess = kind == 'done' and redis.call('ZRANGE', set, -MAX_RECORD_MEMBERS - 2, -MAX_RECORD_MEMBERS - 1) or {}
-    if string.find(excess[1] or '', '^%d+:quorlock:done:') then
-      redis.call('ZREM', set, unpack(excess))
-    end
+  return copy, expiry
+end
+
+-- Removes a few copies of records that have expired, and the one that expires first if there are too many.
+local function limit_records()
+  local expired = redis.call('ZRANGE', set, FIRST_RECORD_SCORE, now, 'BYSCORE', 'LIMIT', 0, 4)
+  if expired[1] then
+    redis.call('ZREM', set, unpack(expired))
+  end
+  local excess = redis.call('ZRANGE', set, -MAX_RECORD_MEMBERS - 2, -MAX_RECORD_MEMBERS - 1, 'WITHSCORES')
+  if excess[3] and tonumber(excess[2]) >= FIRST_RECORD_SCORE then
+    redis.call('ZREM', set, excess[1], excess[3])
   end
 end
 
-local updates = {}
+-- Restores `key` if it was evicted. Returns what `update` needs, or nothing if the set cannot be read.
+local function restore(key, kind)
+  local name = name_of(key)
+  local rank = call('ZRANK', set, name)
+  if type(rank) == 'table' then
+    return nil
+  end
+  local state = { key = key, kind = kind, name = name, value = read(key, kind) }
+  if not rank then
+    return state
+  end
+  local member, score = unpack(redis.call('ZRANGE', set, rank + 1, rank + 1, 'WITHSCORES'))
+  local copy, expiry, found = string.sub(member, #name + 2), expiry_of_score(score), state.value
+  state.member = member
+  if expiry <= now then
+    return state
+  end
+  state.copy = copy
+  -- A client that keeps no copies may have taken the evicted key, if only until it notices the
+  -- eviction. A writer's key denies everybody, but a reader's would admit further readers.
+  if found ~= copy and is_read_lock(found) then
+    write(key, kind, merge_readers(copy, expiry, is_read_lock(copy) and found or ''))
+    state.value = copy
+  elseif not found and may_have_evicted() then
+    write(key, kind, copy, expiry)
+    state.value = copy
+  end
+  return state
+end
+
+-- Returns whether the copy of a key, which now has `value`, has to be replaced.
+local function is_outdated(state, value)
+  if type(value) == 'table' then
+    return false
+  elseif state.kind == 'fence' then
+    return value ~= state.value
+  elseif state.kind ~= 'lock' then
+    -- A key that was written without this script gets its copy when it is read.
+    return value ~= state.value or value and value ~= state.copy
+  elseif state.copy and state.value ~= state.copy then
+    -- Never drop a lock's copy for a key that has displaced it.
+    return false
+  end
+  -- A renewal changes only the expiry. Another program's key is never copied.
+  return value ~= state.value or value and own ~= '' and string.find(value, own, 1, true)
+end
+
+local function update(state)
+  local name, member, kind = state.name, state.member, state.kind
+  local value = read(state.key, kind)
+  if role == 'release' and state.copy == own then
+    -- This also applies if another key has displaced the lock.
+    value = false
+  elseif not is_outdated(state, value) or not allow_writes() then
+    return
+  end
+  local ttl = value and redis.call('PTTL', state.key) or 0
+  if ttl <= 0 then
+    return member and call('ZREM', set, name, member)
+  end
+  -- Redis 6.2 lets time pass during a script, and a copy must not expire before its key.
+  local expiry = server_time() + (kind == 'fence' and math.min(ttl, COUNTER_TTL) or ttl)
+  if not store(name, value, expiry, kind == 'done') then
+    return
+  end
+  if member and member ~= name .. ' ' .. value then
+    redis.call('ZREM', set, member)
+  end
+  if kind == 'done' then
+    limit_records()
+  end
+end
+
+local states = {}
 for _, key in ipairs(KEYS) do
   local kind = string.match(key, '^quorlock:(%a+):') or 'lock'
-  if kind == 'lock' or kind == 'fence' or kind == 'done' then
-    updates[#updates + 1] = restore(key, kind)
+  if kind == 'lock' or kind == 'done' or kind == 'history' or kind == 'fence' and is_marked then
+    states[#states + 1] = restore(key, kind)
   end
 end
 local reply = body()
-for _, update in ipairs(updates) do
-  update()
+for _, state in ipairs(states) do
+  update(state)
 end
 return reply

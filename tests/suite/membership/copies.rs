@@ -1,0 +1,265 @@
+//! Tests the copies that hide evictions from locks and jobs.
+
+use futures::future::try_join_all;
+use quorlock::{Error, JobOutcome};
+use quorlock_testkit::embedded::{EmbeddedNode, Reply};
+use tokio::time::sleep;
+
+use super::caches::{
+    COPIES, Caches, KEY, Path, QUARANTINE, SECOND, assert_evicting, cache_with_copies,
+    evict_other_key,
+};
+use crate::support::MINUTE;
+
+#[tokio::test(start_paused = true)]
+async fn g1_losing_or_replacing_the_copies_starts_a_quarantine() {
+    // The last command is what the node check of version 0.2.0 does.
+    for command in [&["DEL", KEY][..], &["DEL", COPIES], &["SET", KEY, "1 1700000150000"]] {
+        for is_restarted in [false, true] {
+            let caches = cache_with_copies().await;
+            let other = caches.connected(Path::Tracking).await;
+            let _guard = caches.client().lock("free").await.unwrap();
+            caches.0[0].evict(|_| true);
+            caches.0[0].run(command);
+            if is_restarted {
+                assert_evicting(&caches.client()).await;
+            }
+            assert_evicting(&other).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_holder_that_is_not_notified_has_copies_before_the_quarantine_ends() {
+    let caches = Caches::new(1);
+    let holder = caches.connected(Path::InScript).await;
+    let guard = holder.lock("a").ttl(MINUTE).await.unwrap();
+    evict_other_key(&caches.0[0]);
+    let other = caches.client();
+    drop(other.lock("b").wait_for(QUARANTINE + SECOND).await.unwrap());
+    assert!(caches.0[0].evict(|_| true).contains(&"a".into()));
+    assert!(matches!(other.try_lock("a").await, Err(Error::Held { .. })));
+    guard.extend().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_renewals_keep_their_copies_while_node_checks_fail() {
+    let caches = cache_with_copies().await;
+    let (holder, other) = (caches.client(), caches.connected(Path::Tracking).await);
+    let guard = holder.lock("a").await.unwrap();
+    caches.0[0].override_reply("info", Reply::Error("BUSY for now".into()));
+    sleep(MINUTE).await;
+    caches.0[0].evict(|_| true);
+    sleep(MINUTE).await;
+    assert!(guard.is_valid() && other.try_lock("a").await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g4_no_copy_outlasts_its_lock() {
+    let caches = cache_with_copies().await;
+    let redlock = caches.client();
+    drop(redlock.lock(["dead", "too"]).await.unwrap().into_lease());
+    sleep(11 * SECOND).await;
+    redlock.lock(["a", "b"]).await.unwrap().release().await.unwrap();
+    assert_eq!(caches.0[0].run(&["ZCARD", COPIES]), Reply::Int(1));
+}
+
+/// Returns whether the job has run, or `None` if it was refused.
+async fn runs_job(caches: &Caches, run_id: &str) -> Option<bool> {
+    let redlock = caches.client();
+    let run =
+        redlock.lock("job").wait_for(2 * QUARANTINE).run_job(run_id, async { Ok::<_, ()>(()) });
+    let outcome = run.await.ok();
+    redlock.close(SECOND).await.ok()?;
+    outcome.map(|it| matches!(it, JobOutcome::Succeeded(())))
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_evicted_record_survives_whatever_ends_the_copies_of_locks() {
+    let changes: [fn(&EmbeddedNode); 4] = [
+        |node| node.set_eviction_policy("noeviction"),
+        EmbeddedNode::reset_counts,
+        |node| drop(node.run(&["SET", KEY, "1 1700000000000"])),
+        |node| {
+            node.crash_intact();
+            node.restart().unwrap();
+        },
+    ];
+    for change in changes {
+        let caches = Caches::new(1);
+        assert_eq!(runs_job(&caches, "before").await, Some(true));
+        evict_other_key(&caches.0[0]);
+        assert_eq!(runs_job(&caches, "after").await, Some(true));
+        caches.0[0].evict(|_| true);
+        change(&caches.0[0]);
+        for run_id in ["before", "after"] {
+            assert_eq!(runs_job(&caches, run_id).await, Some(false), "{run_id}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_are_refused_while_the_server_may_be_evicting_the_copies() {
+    let changes: [fn(&EmbeddedNode); 2] = [
+        |node| node.set_eviction_policy("allkeys-lru"),
+        |node| node.override_info("maxmemory_policy", None),
+    ];
+    for change in changes {
+        let caches = cache_with_copies().await;
+        change(&caches.0[0]);
+        evict_other_key(&caches.0[0]);
+        assert!(caches.client().successes("job", ["1"]).await.is_err());
+        drop(caches.client().try_lock("a").await.unwrap());
+        sleep(MINUTE).await;
+        assert_eq!(runs_job(&caches, "1").await, Some(true));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_place_for_a_record_is_used_and_then_the_one_that_expires_first_is_dropped() {
+    let caches = cache_with_copies().await;
+    let node = &caches.0[0];
+    let fill = "for i = 1, 9998 do \
+        redis.call('ZADD', KEYS[1], 1700100000000 + i, '1:' .. i, 1700100000000 + i, '1:' .. i .. ' x') end";
+    node.run(&["EVAL", fill, "1", COPIES]);
+    // Locks do not count, however long they last.
+    let _guard = caches.client().lock("a").await.unwrap();
+    for (run_id, is_full, first) in [("1", false, 1), ("2", true, 1), ("3", true, 2)] {
+        sleep(MINUTE).await;
+        assert_eq!(runs_job(&caches, run_id).await, Some(true));
+        evict_other_key(node);
+        assert_eq!(caches.client().successes("job", ["other"]).await.is_err(), is_full, "{run_id}");
+        let is_copied =
+            |number| node.run(&["ZSCORE", COPIES, &format!("1:{number}")]) != Reply::Nil;
+        assert!(is_copied(first) && !is_copied(first - 1), "{run_id}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_record_stays_deleted_until_the_server_has_evicted_a_key() {
+    let caches = Caches::new(1);
+    let delete = || assert_eq!(caches.0[0].run(&["DEL", "quorlock:done:job 1"]), Reply::Int(1));
+    assert_eq!(runs_job(&caches, "1").await, Some(true));
+    delete();
+    assert_eq!(runs_job(&caches, "1").await, Some(true));
+    delete();
+    evict_other_key(&caches.0[0]);
+    assert_eq!(runs_job(&caches, "1").await, Some(false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_record_survives_an_eviction_that_a_restart_has_hidden() {
+    let caches = Caches::new(1);
+    assert_eq!(runs_job(&caches, "1").await, Some(true));
+    caches.0[0].evict(|_| true);
+    caches.0[0].crash_intact();
+    caches.0[0].restart().unwrap();
+    assert_eq!(runs_job(&caches, "1").await, Some(false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_copies_end_one_max_ttl_after_a_switch_to_noeviction() {
+    let caches = cache_with_copies().await;
+    let (node, redlock) = (&caches.0[0], caches.client());
+    let guard = redlock.lock("held").await.unwrap();
+    assert_eq!(node.evict(|_| true), ["held"]);
+    node.set_eviction_policy("noeviction");
+    for _ in 0..15 {
+        assert!(matches!(caches.client().try_lock("held").await, Err(Error::Held { .. })));
+        redlock.try_lock("b").await.unwrap().release().await.unwrap();
+        sleep(10 * SECOND).await;
+    }
+    let before = node.log().len();
+    redlock.try_lock("b").await.unwrap().release().await.unwrap();
+    assert!(node.log()[before..].iter().any(|it| it.starts_with("SET b ")));
+    assert!(guard.release().await.unwrap().is_confirmed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_readers_survive_an_eviction_up_to_the_limit() {
+    let caches = cache_with_copies().await;
+    let redlock = caches.client();
+    let readers = (0..100).map(|_| redlock.read("a").into_future());
+    let mut readers = try_join_all(readers).await.unwrap();
+    while let Some(reader) = readers.pop() {
+        assert_eq!(caches.0[0].evict(|_| true), ["a"]);
+        assert!(matches!(caches.client().try_lock("a").await, Err(Error::Held { .. })));
+        reader.release().await.unwrap();
+    }
+    drop(redlock.try_lock("a").await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_key_of_a_client_without_copies_does_not_erase_an_evicted_lock() {
+    for is_reader in [false, true] {
+        let caches = cache_with_copies().await;
+        let ignoring = caches.builder("?eviction=ignore").build().unwrap();
+        let _guard = caches.client().lock("a").ttl(MINUTE).without_auto_renew().await.unwrap();
+        caches.0[0].evict(|_| true);
+        let intruder = if is_reader {
+            quorlock::seam::guard_of(ignoring.try_read("a").await.unwrap())
+        } else {
+            ignoring.try_lock("a").await.unwrap()
+        };
+        assert!(matches!(caches.client().try_read("a").await, Err(Error::Held { .. })));
+        drop(intruder.release().await);
+        assert!(matches!(caches.client().try_lock("a").await, Err(Error::Held { .. })));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g4_a_release_removes_the_copy_of_a_displaced_lock() {
+    let caches = cache_with_copies().await;
+    let guard = caches.client().lock("a").await.unwrap();
+    caches.0[0].evict(|_| true);
+    caches.0[0].run(&["SET", "a", "foreign"]);
+    drop(guard.release().await);
+    assert_eq!(caches.0[0].run(&["DEL", "a"]), Reply::Int(1));
+    drop(caches.client().try_lock("a").await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g4_another_programs_key_gets_no_copy() {
+    let caches = cache_with_copies().await;
+    caches.0[0].run(&["SET", "a", "foreign", "EX", "100"]);
+    caches.client().try_lock("a").await.unwrap_err();
+    caches.client().try_lock(["a", "b"]).await.unwrap_err();
+    caches.0[0].run(&["DEL", "a"]);
+    drop(caches.client().try_lock("a").await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g2_an_evicted_counter_does_not_lower_the_token() {
+    let caches = cache_with_copies().await;
+    // The counter is ahead of every client's clock.
+    caches.0[0].run(&["SET", "quorlock:fence:a", "8000000000000000", "EX", "1000"]);
+    let mut tokens = Vec::new();
+    for _ in 0..3 {
+        let guard = caches.client().lock("a").fenced().await.unwrap();
+        tokens.push(guard.fencing_token());
+        guard.release().await.unwrap();
+        assert_eq!(caches.0[0].evict(|_| true), ["quorlock:fence:a"]);
+    }
+    assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_stored_copies_are_read_as_documented() {
+    let caches = Caches::new(1);
+    evict_other_key(&caches.0[0]);
+    // The node's clock starts at 1,700,000,000 seconds.
+    caches.0[0].run(&["SET", KEY, "01 1700000000000"]);
+    let record = "19:quorlock:done:job 1";
+    for (score, member) in [
+        ("-1699999000000", ""),
+        ("1700000005.5", "1:a"),
+        ("1700000005.5", "1:a value"),
+        ("1700000100000", record),
+        ("1700000100000", &format!("{record} 1 1699999999000 0 host")),
+    ] {
+        caches.0[0].run(&["ZADD", COPIES, score, member]);
+    }
+    assert!(matches!(caches.client().try_lock("a").await, Err(Error::Held { .. })));
+    assert_eq!(caches.0[0].run(&["PTTL", "a"]), Reply::Int(5_500));
+    assert_eq!(runs_job(&caches, "1").await, Some(false));
+}
