@@ -4,19 +4,23 @@
 //! on that worker waits in its LIFO slot, from which no other worker can steal. And if that worker
 //! was the last to drive I/O and timers, no other worker takes that over until it is woken.
 //!
-//! [`MovableTask::move_to_free_worker`] ends both stalls. It spawns a new tokio task, which wakes an
+//! [`MovableTask::keep_running`] ends both stalls. It spawns a new tokio task, which wakes an
 //! idle worker and takes the future away from the tokio task that has polled it so far (its *host*).
+//! If no worker is free, it polls the future itself (`stand_in.rs`).
 
-use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-use crate::runtime::clock::Spawner;
+use crate::runtime::clock::{Spawner, SystemClock};
+use crate::runtime::stand_in::StandIn;
 use crate::runtime::{lock, opaque_debug};
 
 /// How many hosts may wait for each worker. This bounds the memory while all workers are blocked.
@@ -32,48 +36,80 @@ pub(crate) struct MovableTask {
 opaque_debug!(MovableTask);
 
 impl MovableTask {
-    /// Spawns `future`. On a runtime with only one worker, it becomes an ordinary task.
+    /// Spawns `future`. In a simulation or in paused time, it becomes an ordinary task.
     pub(crate) fn spawn(&self, spawner: &dyn Spawner, future: BoxFuture<'static, ()>) {
-        let runtime = spawner.multi_threaded_runtime();
+        let runtime = spawner.callers_runtime().filter(|_| SystemClock.is_real());
         self.can_move.store(runtime.is_some(), Ordering::Relaxed);
         let Some(runtime) = runtime else { return spawner.spawn(future) };
-        let host = Host::new(future);
-        let running = Arc::new(Running { runtime, host: Mutex::new(Arc::downgrade(&host)) });
+        let stand_in = Arc::<StandIn>::default();
+        let host = Host::new(stand_in.attach(future), None);
+        let current = Mutex::new(Arc::downgrade(&host));
+        let has_worker = AtomicBool::new(false);
+        let running = Arc::new(Running { runtime, stand_in, host: current, has_worker });
         *lock(&self.running) = Arc::downgrade(&running);
-        spawner.spawn(Box::pin(running.run(host)));
+        spawner.spawn(Box::pin(HostTask { running, host }));
     }
 
-    /// Returns whether the task was last spawned on a runtime with several workers.
+    /// Returns whether the task was last spawned as a movable one.
     pub(crate) fn can_move(&self) -> bool {
         self.can_move.load(Ordering::Relaxed)
     }
 
-    /// Has the next free worker poll the task. Call this from a thread outside the runtime.
-    pub(crate) fn move_to_free_worker(&self) {
-        let Some(running) = lock(&self.running).upgrade() else { return };
+    /// Has the next free worker poll the task. If none has done so for `patience`, this also polls
+    /// the task itself, and returns `true`. Call this from a thread outside the runtime.
+    pub(crate) fn keep_running(&self, now: Instant, patience: Duration) -> bool {
+        let Some(running) = lock(&self.running).upgrade() else { return false };
         let runtime = &running.runtime;
+        let _context = runtime.enter();
+        if !SystemClock.is_real() {
+            return false;
+        }
+        let is_stalled = running.poll_if_stalled(now, patience);
         let max_hosts = MAX_HOSTS_PER_WORKER * runtime.metrics().num_workers();
         if Arc::strong_count(&running) <= max_hosts {
             drop(runtime.spawn(Arc::clone(&running).take_over()));
         }
+        is_stalled
     }
 }
 
 /// The state that the hosts of one future share. Each host has one reference to it.
 struct Running {
     runtime: Handle,
+    stand_in: Arc<StandIn>,
     /// The current host. Its tokio task owns it, so the future is dropped with the runtime.
     host: Mutex<Weak<Mutex<Host>>>,
+    /// Whether a worker has arrived since the last alarm. It sets this before it waits for the
+    /// host's mutex, which a busy stand-in could otherwise keep taking first.
+    has_worker: AtomicBool,
 }
 
 impl Running {
-    async fn run(self: Arc<Self>, host: Arc<Mutex<Host>>) {
-        poll_fn(|cx| lock(&host).poll(cx)).await;
+    fn poll_if_stalled(&self, now: Instant, patience: Duration) -> bool {
+        let Some(host) = lock(&self.host).upgrade() else { return false };
+        let Ok(mut host) = host.try_lock() else { return false };
+        if self.has_worker.swap(false, Ordering::Relaxed) {
+            host.asked_at = None;
+        }
+        if now.saturating_duration_since(*host.asked_at.get_or_insert(now)) < patience {
+            return false;
+        }
+        // The host's waker stays registered, so the runtime can continue at any time.
+        let waker = host.waker.clone();
+        self.stand_in.poll(|| {
+            let poll = AssertUnwindSafe(|| host.poll(&mut Context::from_waker(&waker)));
+            if catch_unwind(poll).is_err() {
+                host.future = None;
+            }
+        });
+        // The host must catch up, and must end if the future has.
+        waker.wake();
+        true
     }
 
     async fn take_over(self: Arc<Self>) {
         if let Some(host) = self.replace_host() {
-            self.run(host).await;
+            HostTask { running: self, host }.await;
         }
     }
 
@@ -82,7 +118,7 @@ impl Running {
         let mut current = lock(&self.host);
         let old = current.upgrade()?;
         let mut old = old.try_lock().ok()?;
-        let new = Host::new(old.future.take()?);
+        let new = Host::new(old.future.take()?, old.asked_at.take());
         *current = Arc::downgrade(&new);
         // Let the old host finish.
         old.waker.wake_by_ref();
@@ -90,15 +126,47 @@ impl Running {
     }
 }
 
+/// The tokio task of one host.
+struct HostTask {
+    running: Arc<Running>,
+    host: Arc<Mutex<Host>>,
+}
+
+impl Future for HostTask {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        self.running.has_worker.store(true, Ordering::Relaxed);
+        let mut host = lock(&self.host);
+        if host.asked_at.take().is_some() {
+            self.running.stand_in.catch_up();
+        }
+        host.poll(cx)
+    }
+}
+
+impl Drop for HostTask {
+    /// Waits for the stand-in, because timers panic if they are polled after their runtime has ended.
+    fn drop(&mut self) {
+        let mut host = lock(&self.host);
+        if host.asked_at.is_some() {
+            self.running.stand_in.catch_up();
+        }
+        host.future = None;
+    }
+}
+
 struct Host {
     /// `None` once the future has finished or moved.
     future: Option<BoxFuture<'static, ()>>,
     waker: Waker,
+    /// Since when a free worker has been asked to poll the future, without any doing so.
+    asked_at: Option<Instant>,
 }
 
 impl Host {
-    fn new(future: BoxFuture<'static, ()>) -> Arc<Mutex<Self>> {
-        Arc::new(Mutex::new(Self { future: Some(future), waker: Waker::noop().clone() }))
+    fn new(future: BoxFuture<'static, ()>, asked_at: Option<Instant>) -> Arc<Mutex<Self>> {
+        Arc::new(Mutex::new(Self { future: Some(future), waker: Waker::noop().clone(), asked_at }))
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -115,7 +183,6 @@ impl Host {
 #[cfg(test)]
 mod tests {
     use std::sync::{Barrier, mpsc};
-    use std::time::Duration;
 
     use super::*;
     use crate::runtime::clock::TokioSpawner;
@@ -134,7 +201,7 @@ mod tests {
             runtime.spawn(async move { [barrier.wait(), barrier.wait()] });
         }
         barrier.wait();
-        (0..1_000).for_each(|_| task.move_to_free_worker());
+        (0..1_000).for_each(|_| _ = task.keep_running(SystemClock.real_now(), Duration::MAX));
         let while_blocked = tasks();
         barrier.wait();
         assert_eq!(while_blocked, 2 + 2 * MAX_HOSTS_PER_WORKER);

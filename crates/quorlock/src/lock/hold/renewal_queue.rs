@@ -10,7 +10,8 @@
 //! replies arrive.
 //!
 //! The watchdog acts whenever a lock is due, and otherwise every hundredth of the TTL, within limits
-//! of 5 and 100 ms. It needs a runtime with several workers, and `InMemory` does not use it.
+//! of 5 and 100 ms. If no worker responds within that time, the watchdog polls the tasks itself, 50
+//! times per request timeout, within limits of 1 and 10 ms. `InMemory` does not use the watchdog.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -35,6 +36,8 @@ const BATCH_WINDOW_DIVISOR: u32 = 32;
 pub(crate) const MAX_BATCH_SIZE: usize = 256;
 /// The longest time between two alarms of the watchdog.
 const MAX_ALARM_INTERVAL: Duration = Duration::from_millis(100);
+/// The bounds on the time between two alarms while the watchdog polls a task itself.
+const STAND_IN_INTERVAL: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(10)];
 
 /// The locks that were acquired on one runtime, served by one renewal task.
 pub(crate) struct RenewalQueue {
@@ -122,15 +125,14 @@ impl RenewalQueue {
     /// Starts the watchdog's alarms for a lock that has just been added, if they can help it.
     pub(crate) fn watch(self: &Arc<Self>, held: &HeldLock, now: Instant) {
         let connections = &held.nodes.connection_task;
-        let has_other_workers = self.task.can_move() || connections.movable().can_move();
-        if has_other_workers && connections.iterations().is_some() {
-            self.set_alarm(&mut lock(&self.entries), held, now);
+        let can_move = self.task.can_move() || connections.movable().can_move();
+        if can_move && connections.iterations().is_some() && !held.nodes.has_dedicated_runtime {
+            self.set_alarm(&mut lock(&self.entries), alarm_interval(held), now);
         }
     }
 
-    /// Ensures that there is an alarm by the task's planned wakeup, and soon enough for `held`.
-    fn set_alarm(self: &Arc<Self>, entries: &mut Entries, held: &HeldLock, now: Instant) {
-        let interval = held.spec.validity.notice_margin().min(MAX_ALARM_INTERVAL);
+    /// Ensures that there is an alarm by the task's planned wakeup, and within `interval`.
+    fn set_alarm(self: &Arc<Self>, entries: &mut Entries, interval: Duration, now: Instant) {
         let mut due = saturating_add(now, interval);
         if let Some(wakes_at) = entries.wakes_at.filter(|at| *at > now) {
             due = due.min(wakes_at);
@@ -280,7 +282,7 @@ impl RenewalQueue {
 }
 
 impl Watched for RenewalQueue {
-    fn on_alarm(self: Arc<Self>, due: Instant, now: Instant) {
+    fn on_alarm(self: Arc<Self>, due: Instant, mut now: Instant) {
         let mut entries = lock(&self.entries);
         if entries.alarm != Some(due) {
             // An earlier alarm has replaced this one.
@@ -289,11 +291,21 @@ impl Watched for RenewalQueue {
         entries.alarm = None;
         let Some(first) = entries.by_position.values().next() else { return };
         let first = Arc::clone(&first.held);
-        self.set_alarm(&mut entries, &first, now);
         drop(entries);
-        self.task.move_to_free_worker();
-        first.nodes.connection_task.movable().move_to_free_worker();
+        let mut interval = alarm_interval(&first);
+        // The connections come first, so that no renewal times out while its replies are unread.
+        let tasks = [first.nodes.connection_task.movable(), &self.task];
+        if tasks.map(|task| task.keep_running(now, interval)).contains(&true) {
+            now = first.now();
+            let [shortest, longest] = STAND_IN_INTERVAL;
+            interval = (first.spec.time_limit / 50).clamp(shortest, longest).min(interval);
+        }
+        self.set_alarm(&mut lock(&self.entries), interval, now);
     }
+}
+
+fn alarm_interval(held: &HeldLock) -> Duration {
+    held.spec.validity.notice_margin().min(MAX_ALARM_INTERVAL)
 }
 
 impl Entries {
@@ -365,7 +377,7 @@ mod tests {
             [(60_000, 0, 100), (1_000, 50, 10), (60_000, 50, 10), (1_000, 3, 3)]
         {
             entries.wakes_at = Some(now + wakeup * MS);
-            queue.set_alarm(&mut entries, &*held(ttl * MS).await, now);
+            queue.set_alarm(&mut entries, alarm_interval(&*held(ttl * MS).await), now);
             assert_eq!(entries.alarm, Some(now + alarm * MS), "a TTL of {ttl} ms");
         }
     }
