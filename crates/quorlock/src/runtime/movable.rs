@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 
 use crate::runtime::clock::{Spawner, SystemClock};
 use crate::runtime::stand_in::StandIn;
-use crate::runtime::{lock, opaque_debug};
+use crate::runtime::{ServingProcess, lock, opaque_debug};
 
 /// How many hosts may wait for each worker. This bounds the memory while all workers are blocked.
 const MAX_HOSTS_PER_WORKER: usize = 8;
@@ -45,7 +45,9 @@ impl MovableTask {
         let host = Host::new(stand_in.attach(future), None);
         let current = Mutex::new(Arc::downgrade(&host));
         let has_worker = AtomicBool::new(false);
-        let running = Arc::new(Running { runtime, stand_in, host: current, has_worker });
+        let process = ServingProcess::default();
+        process.enter();
+        let running = Arc::new(Running { runtime, stand_in, host: current, has_worker, process });
         *lock(&self.running) = Arc::downgrade(&running);
         spawner.spawn(Box::pin(HostTask { running, host }));
     }
@@ -82,6 +84,8 @@ struct Running {
     /// Whether a worker has arrived since the last alarm. It sets this before it waits for the
     /// host's mutex, which a busy stand-in could otherwise keep taking first.
     has_worker: AtomicBool,
+    /// A forked child must leave the host alone, because the fork may have interrupted a stand-in.
+    process: ServingProcess,
 }
 
 impl Running {
@@ -137,7 +141,11 @@ impl Future for HostTask {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         self.running.has_worker.store(true, Ordering::Relaxed);
-        let mut host = lock(&self.host);
+        let mut host = match self.host.try_lock() {
+            Ok(host) if host.asked_at.is_none() => host,
+            _ if self.running.process.is_forked_child() => return Poll::Pending,
+            attempt => attempt.ok().unwrap_or_else(|| lock(&self.host)),
+        };
         if host.asked_at.take().is_some() {
             self.running.stand_in.catch_up();
         }
@@ -148,6 +156,9 @@ impl Future for HostTask {
 impl Drop for HostTask {
     /// Waits for the stand-in, because timers panic if they are polled after their runtime has ended.
     fn drop(&mut self) {
+        if self.running.process.is_forked_child() {
+            return std::mem::forget((Arc::clone(&self.running), Arc::clone(&self.host)));
+        }
         let mut host = lock(&self.host);
         if host.asked_at.is_some() {
             self.running.stand_in.catch_up();
