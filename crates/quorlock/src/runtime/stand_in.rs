@@ -7,7 +7,7 @@
 //!
 //! The stand-in runs none of the application's code, which could wait for the blocked thread.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,9 +17,6 @@ use std::task::{Context, Poll, Waker};
 use futures::future::BoxFuture;
 
 use crate::runtime::lock;
-
-/// How many calls may wait for a blocked runtime. Beyond that, the oldest are dropped.
-const MAX_DEFERRED: usize = 4096;
 
 tokio::task_local! {
     static CURRENT: Arc<StandIn>;
@@ -31,7 +28,7 @@ pub(crate) struct StandIn {
     is_polling: AtomicBool,
     /// The waker of each [`Wait`]. Polling the task would not reach those in a `FuturesUnordered`.
     waits: Mutex<BTreeMap<u64, Waker>>,
-    deferred: Mutex<VecDeque<Box<dyn FnOnce() + Send>>>,
+    deferred: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
 impl StandIn {
@@ -48,10 +45,10 @@ impl StandIn {
         self.is_polling.store(false, Ordering::Relaxed);
     }
 
-    /// Makes the calls that the stand-in has [deferred](defer).
+    /// Makes the call that the stand-in has [deferred](defer).
     pub(crate) fn catch_up(&self) {
-        let deferred = std::mem::take(&mut *lock(&self.deferred));
-        deferred.into_iter().for_each(|call| call());
+        let Some(call) = lock(&self.deferred).take() else { return };
+        call();
     }
 }
 
@@ -60,15 +57,9 @@ pub(crate) fn is_polling() -> bool {
     CURRENT.try_with(|stand_in| stand_in.is_polling.load(Ordering::Relaxed)) == Ok(true)
 }
 
-/// Leaves `call` to the next worker that polls the current task. Only a stand-in may call this.
+/// Leaves `call` to the next worker that polls the current task, in place of any earlier call.
 pub(crate) fn defer(call: impl FnOnce() + Send + 'static) {
-    let _ = CURRENT.try_with(|stand_in| {
-        let mut deferred = lock(&stand_in.deferred);
-        if deferred.len() == MAX_DEFERRED {
-            deferred.pop_front();
-        }
-        deferred.push_back(Box::new(call));
-    });
+    let _ = CURRENT.try_with(|stand_in| *lock(&stand_in.deferred) = Some(Box::new(call)));
 }
 
 /// Awaits `future`, which depends on the runtime. A stand-in also calls `check`, which must not.
