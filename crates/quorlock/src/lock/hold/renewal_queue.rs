@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use crate::lock::hold::{HeldLock, Position};
 use crate::quorum::lock_value::LockValue;
 use crate::resources::Resources;
-use crate::runtime::clock::saturating_add;
+use crate::runtime::clock::{Clock, SystemClock, saturating_add};
 use crate::runtime::lock;
 use crate::runtime::movable::MovableTask;
 use crate::runtime::watchdog::{self, Watched};
@@ -290,15 +290,17 @@ impl Watched for RenewalQueue {
         }
         entries.alarm = None;
         let Some(first) = entries.by_position.values().next() else { return };
-        let first = Arc::clone(&first.held);
+        // Keep no reference to the lock, or this thread might have to drop the handle's observer.
+        let connections = first.held.nodes.connection_task.clone();
+        let time_limit = first.held.spec.time_limit;
+        let mut interval = alarm_interval(&first.held);
         drop(entries);
-        let mut interval = alarm_interval(&first);
         // The connections come first, so that no renewal times out while its replies are unread.
-        let tasks = [first.nodes.connection_task.movable(), &self.task];
+        let tasks = [connections.movable(), &self.task];
         if tasks.map(|task| task.keep_running(now, interval)).contains(&true) {
-            now = first.now();
+            now = SystemClock.approximate_now();
             let [shortest, longest] = STAND_IN_INTERVAL;
-            interval = (first.spec.time_limit / 50).clamp(shortest, longest).min(interval);
+            interval = (time_limit / 50).clamp(shortest, longest).min(interval);
         }
         self.set_alarm(&mut lock(&self.entries), interval, now);
     }
