@@ -12,7 +12,7 @@ use redis::RedisConnectionInfo;
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::LONGEST_CONNECT;
 use crate::runtime::clock::{Clock, Spawner, sleep};
-use crate::runtime::lock;
+use crate::runtime::{lock, stand_in};
 
 /// How long a call of the callback may take before another is made, in case the first one is stuck.
 const SHARED_FOR: Duration = Duration::from_secs(5);
@@ -71,6 +71,8 @@ pub(crate) struct SharedCallback {
     spawner: Arc<dyn Spawner>,
     /// The calls in progress and when they started, oldest first.
     calls: Mutex<Vec<(Instant, Call)>>,
+    /// The result of the latest successful call.
+    last: Mutex<Option<(String, String)>>,
 }
 
 impl SharedCallback {
@@ -81,15 +83,19 @@ impl SharedCallback {
     ) -> Self {
         let clock = Arc::clone(clock);
         let spawner = Arc::clone(spawner);
-        Self { callback, clock, spawner, calls: Mutex::default() }
+        Self { callback, clock, spawner, calls: Mutex::default(), last: Mutex::default() }
     }
 
-    /// Returns the first result of any call in progress.
+    /// Returns the first result of any call in progress. A stand-in gets the previous result,
+    /// because the callback cannot run until the runtime is free.
     pub(crate) async fn call(&self, node: &Arc<str>) -> Result<(String, String), Failure> {
+        if let Some(last) = lock(&self.last).clone().filter(|_| stand_in::is_polling()) {
+            return Ok(last);
+        }
         let (result, ..) = select_all(self.join_or_start(node)).await;
-        result.unwrap_or_else(|_| {
-            Err(Failure::with_source(NodeErrorKind::Down, "the credentials callback panicked"))
-        })
+        let panicked =
+            |_| Failure::with_source(NodeErrorKind::Down, "the credentials callback panicked");
+        result.map_err(panicked)?.inspect(|login| *lock(&self.last) = Some(login.clone()))
     }
 
     /// Returns the calls in progress, after starting one unless there is a recent one.
