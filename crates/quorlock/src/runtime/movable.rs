@@ -10,7 +10,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ const MAX_HOSTS_PER_WORKER: usize = 8;
 #[derive(Default)]
 pub(crate) struct MovableTask {
     running: Mutex<Weak<Running>>,
-    can_move: AtomicBool,
+    workers: AtomicUsize,
 }
 
 opaque_debug!(MovableTask);
@@ -39,7 +39,8 @@ impl MovableTask {
     /// Spawns `future`. In a simulation or in paused time, it becomes an ordinary task.
     pub(crate) fn spawn(&self, spawner: &dyn Spawner, future: BoxFuture<'static, ()>) {
         let runtime = spawner.callers_runtime().filter(|_| SystemClock.is_real());
-        self.can_move.store(runtime.is_some(), Ordering::Relaxed);
+        let workers = runtime.as_ref().map_or(0, |runtime| runtime.metrics().num_workers());
+        self.workers.store(workers, Ordering::Relaxed);
         let Some(runtime) = runtime else { return spawner.spawn(future) };
         let stand_in = Arc::<StandIn>::default();
         let host = Host::new(stand_in.attach(future), None);
@@ -52,9 +53,9 @@ impl MovableTask {
         spawner.spawn(Box::pin(HostTask { running, host }));
     }
 
-    /// Returns whether the task was last spawned as a movable one.
-    pub(crate) fn can_move(&self) -> bool {
-        self.can_move.load(Ordering::Relaxed)
+    /// Returns how many workers the task's runtime has, or 0 if it is an ordinary task.
+    pub(crate) fn workers(&self) -> usize {
+        self.workers.load(Ordering::Relaxed)
     }
 
     /// Has the next free worker poll the task. If none has done so for `patience`, this also polls
@@ -67,7 +68,7 @@ impl MovableTask {
             return false;
         }
         let is_stalled = running.poll_if_stalled(now, patience);
-        let max_hosts = MAX_HOSTS_PER_WORKER * runtime.metrics().num_workers();
+        let max_hosts = MAX_HOSTS_PER_WORKER * self.workers();
         if Arc::strong_count(&running) <= max_hosts {
             drop(runtime.spawn(Arc::clone(&running).take_over()));
         }

@@ -11,7 +11,8 @@
 //!
 //! The watchdog acts whenever a lock is due, and otherwise every hundredth of the TTL, within limits
 //! of 5 and 100 ms. If no worker responds within that time, the watchdog polls the tasks itself, 50
-//! times per request timeout, within limits of 1 and 10 ms. `InMemory` does not use the watchdog.
+//! times per request timeout, within limits of 1 and 10 ms. With only one worker, it acts just once
+//! a second between renewals. `InMemory` does not use the watchdog.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -36,6 +37,8 @@ const BATCH_WINDOW_DIVISOR: u32 = 32;
 pub(crate) const MAX_BATCH_SIZE: usize = 256;
 /// The longest time between two alarms of the watchdog.
 const MAX_ALARM_INTERVAL: Duration = Duration::from_millis(100);
+/// The same between renewals, if there is no other worker that the tasks could move to.
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The bounds on the time between two alarms while the watchdog polls a task itself.
 const STAND_IN_INTERVAL: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(10)];
 
@@ -125,7 +128,7 @@ impl RenewalQueue {
     /// Starts the watchdog's alarms for a lock that has just been added, if they can help it.
     pub(crate) fn watch(self: &Arc<Self>, held: &HeldLock, now: Instant) {
         let connections = &held.nodes.connection_task;
-        let can_move = self.task.can_move() || connections.movable().can_move();
+        let can_move = self.task.workers() > 0 || connections.movable().workers() > 0;
         if can_move && connections.iterations().is_some() && !held.nodes.has_dedicated_runtime {
             self.set_alarm(&mut lock(&self.entries), alarm_interval(held), now);
         }
@@ -297,12 +300,16 @@ impl Watched for RenewalQueue {
         drop(entries);
         // The connections come first, so that no renewal times out while its replies are unread.
         let tasks = [connections.movable(), &self.task];
-        if tasks.map(|task| task.keep_running(now, interval)).contains(&true) {
+        let is_stalled = tasks.map(|task| task.keep_running(now, interval)).contains(&true);
+        let mut entries = lock(&self.entries);
+        if is_stalled {
             now = SystemClock.approximate_now();
             let [shortest, longest] = STAND_IN_INTERVAL;
             interval = (time_limit / 50).clamp(shortest, longest).min(interval);
+        } else if tasks.iter().all(|task| task.workers() <= 1) {
+            interval = entries.idle_for(now).map_or(interval, |idle| idle.min(MAX_IDLE_INTERVAL));
         }
-        self.set_alarm(&mut lock(&self.entries), interval, now);
+        self.set_alarm(&mut entries, interval, now);
     }
 }
 
@@ -329,6 +336,13 @@ impl Entries {
     fn remove(&mut self, held: &HeldLock) -> Option<Scheduled> {
         let position = lock(&held.position).take()?;
         self.by_position.remove(&position)
+    }
+
+    /// Returns the time until the next lock is due, unless a renewal is due or may be in progress.
+    fn idle_for(&self, now: Instant) -> Option<Duration> {
+        let (next, _) = self.by_position.keys().next()?;
+        let are_waiting = || self.by_position.values().rev().all(|it| it.extend_at.is_some());
+        (*next > now && are_waiting()).then(|| next.saturating_duration_since(now))
     }
 
     /// Returns the next batch: the locks that are due, followed by those that are nearly due.
