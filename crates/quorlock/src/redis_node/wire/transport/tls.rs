@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
+use std::future::poll_fn;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 
 use futures::FutureExt;
 use tokio::task::spawn_blocking;
@@ -25,6 +28,7 @@ use crate::redis_node::wire::transport::DOWN_BEHIND_PROXY;
 #[cfg(feature = "_tls-insecure")]
 use crate::redis_node::wire::transport::unverified::AcceptAny;
 use crate::redis_node::wire::transport::{LastGood, TcpWire};
+use crate::runtime::stand_in;
 
 /// The paths of the certificate files. The files are read again for every connection, because
 /// certificates may be rotated while the process is running.
@@ -79,7 +83,16 @@ pub(crate) async fn wrap(
         reading.boxed()
     });
     let config = config.await?;
-    TlsConnector::from(config).connect(name, tcp).await.map_err(with_hint)
+    let mut handshake = pin!(async { TlsConnector::from(config).connect(name, tcp).await });
+    poll_fn(|cx| {
+        // rustls may call the application's logger, which could wait for the blocked thread.
+        if stand_in::is_polling() && log::log_enabled!(target: "rustls", log::Level::Debug) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        handshake.poll_unpin(cx).map_err(with_hint)
+    })
+    .await
 }
 
 /// Adds the likely causes to the error of a failed TLS handshake.
