@@ -213,6 +213,12 @@ const CASES: &[Case] = &[
         ..LOSS
     },
     Case { name: "taken-over", during: take_over, key: Foreign, ..LOSS },
+    Case {
+        name: "held-lost",
+        options: "--ttl 3s --hold-at-least 50s",
+        during: outlast_ttl,
+        ..LOSS
+    },
     // The command exits after the lock has expired. A unit test of the supervisor covers the rarer
     // order, in which it notices the exit before the loss.
     Case { name: "late-success", during: exit_after_expiry, ..LOSS },
@@ -360,6 +366,19 @@ fn exit_after_expiry(run: &Run<'_>) {
     fs::write(run.directory.path().join("end"), "").unwrap();
     until("the command has exited", || (!command.is_running()).then_some(()));
     // The launcher resumes last, because it would kill a supervisor that has missed the deadline.
+    supervisor.signal(Signal::CONT);
+    until("the end is reported", || run.deadline_at_end.get());
+    launcher.signal(Signal::CONT);
+}
+
+/// Pauses quorlock for longer than a TTL of three seconds.
+fn outlast_ttl(run: &Run<'_>) {
+    run.wait_for_command();
+    let launcher = run.launcher.process();
+    let supervisor = launcher.child();
+    launcher.signal(Signal::STOP);
+    supervisor.signal(Signal::STOP);
+    thread::sleep(Duration::from_millis(3_500));
     supervisor.signal(Signal::CONT);
     until("the end is reported", || run.deadline_at_end.get());
     launcher.signal(Signal::CONT);
