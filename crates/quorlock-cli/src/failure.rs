@@ -152,10 +152,9 @@ pub(crate) fn describe_input(error: &InvalidInput) -> String {
         InvalidInput::MaxHoldTooShort { max_hold } => {
             format!("a `--max-hold` of {max_hold:?} is too short: the minimum is 1 ms")
         }
-        InvalidInput::HoldAtLeastTooLong { hold_at_least, longest } => format!(
-            "a `--hold-at-least` of {hold_at_least:?} is too long: use at most {longest:?}, or \
-             replace it with `--once` or `--schedule`"
-        ),
+        InvalidInput::HoldAtLeastTooLong { hold_at_least, .. } => {
+            format!("a `--hold-at-least` of {hold_at_least:?} is too long: the maximum is 365 days")
+        }
         InvalidInput::NoHashTag { .. } => {
             format!("{error}, in the configuration file or with `QUORLOCK_PREFIX`")
         }

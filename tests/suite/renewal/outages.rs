@@ -11,7 +11,7 @@ use quorlock_testkit::scaled;
 use tokio::time::{sleep, timeout};
 
 use crate::support::embedded::PausedClock;
-use crate::support::{Events, MS, pipes};
+use crate::support::{Events, MAX_TTL, MS, pipes};
 
 const TTL: Duration = Duration::from_secs(10);
 const OUTAGE: Duration = Duration::from_secs(6);
@@ -147,6 +147,22 @@ async fn g1_a_late_key_on_a_node_that_lost_its_data_does_not_count_toward_resumi
         fixture.begin(1, Fault::Partitioned);
         let error = fixture.redlock.resume_lease(&lease).await.unwrap_err();
         assert!(error.to_string().contains("set too late"), "{error}");
+    }
+}
+
+/// The test's own `SET` simulates a backup from before the node's last quarantine.
+#[tokio::test(start_paused = true)]
+async fn g1_an_old_key_on_a_node_that_lost_its_data_counts_only_if_it_cannot_outlast_max_ttl() {
+    for (hold, counts) in [(MAX_TTL / 2, true), (2 * MAX_TTL, false)] {
+        let fixture = Fixture::new(true).await;
+        let guard = fixture.redlock.lock("a").hold_at_least(hold).await.unwrap();
+        let lease = guard.into_lease().unwrap();
+        sleep(TTL * 8 / 10).await;
+        let value = fixture.nodes[0].run(&["GET", "a"]).text().unwrap().to_owned();
+        fixture.nodes[0].wipe();
+        fixture.nodes[0].run(&["SET", "a", &value, "PX", "2000"]);
+        fixture.begin(1, Fault::Partitioned);
+        assert_eq!(fixture.redlock.resume_lease(&lease).await.is_ok(), counts, "{hold:?}");
     }
 }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 /// Advice that is appended to errors about a TTL that is too long.
 const RENEWAL_HINT: &str = "Locks are renewed automatically, so long-running work does not need a long TTL, and a \
      higher `max_ttl` would lengthen the outage after every restart of the nodes. To limit how long \
-     a lock is held, set `max_hold`. To let it survive longer outages, raise `ttl` up to `max_ttl`";
+     a lock is held, set `max_hold`. To keep others out for longer, even after a release or a \
+     crash, set `hold_at_least`. To survive longer outages, raise `ttl` up to `max_ttl`";
 
 /// An invalid setting, node URL or resource name. Nothing was sent to any node.
 ///
@@ -107,14 +108,12 @@ pub enum InvalidInput {
         /// The `max_hold` that was requested.
         max_hold: Duration,
     },
-    /// `hold_at_least` is longer than the handle's `max_ttl` allows a node to keep a lock.
-    #[error(
-        "a `hold_at_least` of {hold_at_least:?} is too long: use at most {longest:?}, or use `run_job` to keep a job from running twice"
-    )]
+    /// `hold_at_least` is longer than 365 days.
+    #[error("a `hold_at_least` of {hold_at_least:?} is too long: the maximum is 365 days")]
     HoldAtLeastTooLong {
         /// The `hold_at_least` that was requested.
         hold_at_least: Duration,
-        /// The longest allowed value, which is `max_ttl` minus the allowance for clock drift.
+        /// The longest allowed value.
         longest: Duration,
     },
     /// A node name is empty or longer than 255 bytes.

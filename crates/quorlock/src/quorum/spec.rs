@@ -18,6 +18,8 @@ pub(crate) struct LockSpec {
     /// The minimum time for which other clients are kept out, even if the lock is released sooner.
     /// It is measured from the start of the round.
     pub(crate) hold_at_least: Duration,
+    /// The length of a quarantine, which `hold_at_least` may exceed.
+    pub(crate) max_ttl: Duration,
     pub(crate) fencing: Fencing,
     /// The request timeout, which limits how long a round waits for replies.
     pub(crate) time_limit: Duration,
@@ -26,7 +28,16 @@ pub(crate) struct LockSpec {
 impl LockSpec {
     /// Returns how long the nodes keep the keys if the lock is neither renewed nor released.
     pub(crate) fn key_ttl(&self) -> Duration {
-        self.validity.covering(self.hold_at_least).ttl()
+        self.validity.ttl().max(self.ttl_for(self.hold_at_least))
+    }
+
+    /// Returns the TTL that keys need in order to keep other clients out for `left`.
+    ///
+    /// Clock drift is added for at most `max_ttl`. Otherwise a hold of 59.5 minutes would last for
+    /// more than an hour, and an hourly job would skip every other run.
+    pub(crate) fn ttl_for(&self, left: Duration) -> Duration {
+        let guaranteed = left.min(self.max_ttl);
+        self.validity.zero().covering(guaranteed).ttl().saturating_add(left - guaranteed)
     }
 
     pub(crate) fn request(

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::error::invalid_input::InvalidInput;
-use crate::runtime::clock::{millis, saturating_add};
+use crate::runtime::clock::saturating_add;
 
 /// Lua scripts use doubles, which cannot represent every whole millisecond above this limit.
 const MAX_TTL_MILLIS: u128 = 1 << 53;
@@ -59,12 +59,6 @@ impl Validity {
     /// Returns how long the nodes keep the keys.
     pub(crate) fn ttl(self) -> Duration {
         self.ttl
-    }
-
-    /// Returns the TTL, in milliseconds, that keys need in order to keep other clients out for
-    /// `left` despite clock drift.
-    pub(crate) fn ttl_for(self, left: Duration) -> u64 {
-        millis(self.zero().covering(left).ttl)
     }
 
     /// Returns how long the holder may rely on the lock, measured from the start of the round.
@@ -251,7 +245,7 @@ mod tests {
             let covering = validity.covering(left);
             prop_assert!(covering.length() >= left);
             prop_assert!(covering == validity || covering.length() <= left + Duration::from_millis(2));
-            // This ensures that the longest `hold_at_least` does not need a TTL above `max_ttl`.
+            // This ensures that a `hold_at_least` within the validity does not lengthen the TTL.
             prop_assert_eq!(validity.zero().covering(validity.length()), validity);
         }
     }

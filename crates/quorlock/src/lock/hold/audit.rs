@@ -14,7 +14,11 @@
 //!
 //! The age of a key proves nothing on a node that can fail over. The key may have been waiting on
 //! one server while another server granted the lock to a different client.
+//!
+//! Nor does it for *long keys*, which `hold_at_least` has set for longer than `max_ttl`. A node can
+//! lose such a key, finish its quarantine and grant the lock before the key would have expired.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -49,6 +53,8 @@ pub(crate) struct Baselines {
     first_deadline: Instant,
     /// A third of the lock's TTL.
     third: Duration,
+    /// Whether any key may have been set for longer than a quarantine lasts.
+    has_long_keys: AtomicBool,
 }
 
 /// A baseline for each node, or `None` if the node has none.
@@ -56,7 +62,12 @@ type PerNode = SmallVec<[Option<Instant>; USUAL_NODES]>;
 
 impl Baselines {
     pub(crate) fn new(granted: NodeSet, first_deadline: Instant, validity: Validity) -> Self {
-        Self { acknowledged: Mutex::default(), granted, first_deadline, third: validity.third() }
+        let (acknowledged, has_long_keys) = Default::default();
+        Self { acknowledged, granted, first_deadline, third: validity.third(), has_long_keys }
+    }
+
+    pub(crate) fn note_long_keys(&self) {
+        self.has_long_keys.store(true, Ordering::Relaxed);
     }
 
     fn set(&self, index: usize, acknowledged: Option<Instant>) {
@@ -149,11 +160,14 @@ impl Audit {
             return Judgment::NeedsCheck;
         }
         let is_last_third = || self.baselines.is_last_third(now, self.old_deadline);
-        if before.is_none() && nodes.list[index].can_fail_over() && is_last_third() {
+        let has_long_keys = self.baselines.has_long_keys.load(Ordering::Relaxed);
+        let is_age_unreliable = has_long_keys || nodes.list[index].can_fail_over();
+        if before.is_none() && is_age_unreliable && is_last_third() {
             return Judgment::NeedsCheck;
         }
-        let acknowledged = spec.validity.at_least(found).deadline(self.sent);
-        self.baselines.set(index, Some(acknowledged));
+        // A baseline must not outlast a quarantine.
+        let confirmed = if has_long_keys { spec.validity } else { spec.validity.at_least(found) };
+        self.baselines.set(index, Some(confirmed.deadline(self.sent)));
         let Some(missing) = before.and_then(|before| missing(before, found, now)) else {
             return Judgment::Counts;
         };

@@ -87,7 +87,7 @@ async fn a_release_during_hold_at_least_leaves_the_keys_to_expire() {
     tokio::time::sleep(Duration::from_millis(480)).await;
     let (was, releasing) = early.release();
     assert!(was.is_ok());
-    let within_ms = spec.validity.ttl_for(Duration::from_millis(7_520));
+    let within_ms = millis(spec.ttl_for(Duration::from_millis(7_520)));
     for node in &scripted {
         let release = node.last().unwrap();
         assert_eq!((release.verb, release.ttl), (Verb::Expire { within_ms }, lasts));

@@ -435,6 +435,20 @@ async fn g1_an_expired_baseline_does_not_vouch_for_a_key_that_was_set_late() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn g1_a_long_key_that_returns_after_a_data_loss_does_not_count_in_the_last_third() {
+    for found in [239_000, 100] {
+        let fixture = Fixture::of(1);
+        fixture.baselines.note_long_keys();
+        fixture.find([0], 60_900 + found);
+        fixture.extend().await.unwrap();
+        advance_ms(60_900).await;
+        fixture.find([0], found);
+        *lock(&fixture.scripted[0].has_data) = Some(false);
+        assert!(fixture.extend_before(100 * MS).await.is_err(), "{found}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_group_with_a_baseline_needs_no_check_in_the_last_third() {
     let fixture = Fixture::of(1);
     fixture.scripted[0].state().can_fail_over = true;
