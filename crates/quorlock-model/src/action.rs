@@ -142,6 +142,8 @@ pub enum Fault {
     Restart,
     /// The node restarts from a snapshot that contains its membership record but not the lock.
     RollBack,
+    /// The node restarts from a backup with the key that it lost in an earlier restart.
+    Restore,
     /// The server loses its data without restarting, and its statistics show the loss.
     Flush,
     /// The node's name moves to another, empty server that has been running for at least one TTL.
@@ -237,6 +239,7 @@ impl Fault {
             Self::LoseKey => "loses the key",
             Self::Restart => "restarts without its data",
             Self::RollBack => "restarts from a snapshot without the lock",
+            Self::Restore => "restarts from a backup with the lock",
             Self::Flush => "is flushed",
             Self::Replace => "is replaced by an already running server",
         }

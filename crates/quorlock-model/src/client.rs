@@ -41,7 +41,9 @@ impl Clients<'_> {
         let attempt = &mut state.attempts[a];
         attempt.phase = Phase::Acquiring;
         (attempt.membership, attempt.proposal, attempt.floor) = (membership as u8, proposal, floor);
-        (attempt.ttl, attempt.left, attempt.extends) = (ttl, ttl, self.world.extends);
+        let is_renewed = self.world.hold(a) == self.world.long_hold;
+        (attempt.ttl, attempt.left) = (ttl, ttl);
+        attempt.extends = if is_renewed { self.world.extends } else { 0 };
         for n in self.world.memberships[membership].iter() {
             state.nodes[n].exchanges[a].acquire = Acquire::InFlight;
         }
@@ -146,10 +148,11 @@ impl Clients<'_> {
         let (attempt, node) = (state.attempts[a], &mut state.nodes[n]);
         let proposal = self.world.fenced.map(|_| attempt.proposal);
         let who = (a, attempt.membership);
-        let Some(counter) = node.acquire(who, attempt.ttl, proposal, self.rules) else {
+        let ttl = attempt.ttl.max(self.world.hold(a));
+        let Some(counter) = node.acquire(who, ttl, proposal, self.rules) else {
             // A quarantined node may still set the key. Without renewals, such a key could only
             // block other clients, so it is not modeled.
-            let is_set = self.world.extends > 0 && node.acquire_uncounted(a, attempt.ttl);
+            let is_set = self.world.extends > 0 && node.acquire_uncounted(a, ttl);
             node.exchanges[a].acquire = if is_set { Acquire::Idle } else { Acquire::InFlight };
             return is_set;
         };
@@ -180,8 +183,8 @@ impl Clients<'_> {
         // Until its first quarantine ends, a new node looks exactly like one that has lost its data.
         let is_new = self.world.is_new && !node.votes(attempt.membership, self.rules);
         let (exchange, is_kept) = (&mut node.exchanges[a], found.is_some());
-        let is_void = !has_data
-            && found.is_some_and(|found| self.may_be_late(attempt, exchange.confirmed_ttl, found));
+        let is_late = |found| self.may_be_late(a, attempt, exchange.confirmed_ttl, found);
+        let is_void = !has_data && found.is_some_and(is_late);
         state.is_key_rejected |= is_void && state.faults == 0 && !is_new;
         exchange.extend = if !is_kept {
             Extend::Missing
@@ -212,10 +215,11 @@ impl Clients<'_> {
     ///
     /// In that case, the node may have granted the lock to another client just before, and then
     /// lost that client's key.
-    fn may_be_late(&self, attempt: Attempt, confirmed_ttl: u8, found: u8) -> bool {
+    fn may_be_late(&self, a: usize, attempt: Attempt, confirmed_ttl: u8, found: u8) -> bool {
         let third = attempt.third();
         let is_unknown = self.rules.late_keys_void && third > 0 && confirmed_ttl == 0;
-        is_unknown && attempt.left <= third && found > attempt.left + third
+        let is_long = self.rules.distrusts_long_keys && self.world.hold(a) > 0;
+        is_unknown && attempt.left <= third && (is_long || found > attempt.left + third)
     }
 
     /// Applies one of the client's local decisions.

@@ -5,7 +5,8 @@
 //! with a set of [`Rules`](rules::Rules). Some variants deliberately break a rule, and the checker
 //! must then find a counterexample.
 //!
-//! A second, smaller model in [`group`] covers a node that is a Sentinel group or a cluster.
+//! Two smaller models cover a node that is a Sentinel group or a cluster ([`group`]), and a server
+//! that evicts keys ([`eviction`]).
 //!
 //! A *membership* is a list of nodes that a client is configured with. Time is measured in *ticks*.
 //! The functions that apply a step return `false` if that step is not possible in the given state.
@@ -13,6 +14,7 @@
 pub mod action;
 pub mod change;
 pub mod client;
+pub mod eviction;
 pub mod group;
 pub mod model;
 pub mod node;

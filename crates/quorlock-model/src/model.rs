@@ -50,7 +50,8 @@ const MESSAGES: [Message; 8] = [
     Message::Release,
     Message::RaiseCounter,
 ];
-const FAULTS: [Fault; 4] = [Fault::Restart, Fault::RollBack, Fault::Flush, Fault::Replace];
+const FAULTS: [Fault; 5] =
+    [Fault::Restart, Fault::RollBack, Fault::Restore, Fault::Flush, Fault::Replace];
 const CLIENT: [Client; 5] =
     [Client::Acquired, Client::End, Client::Extend, Client::RepairOnly, Client::Extended];
 

@@ -58,6 +58,8 @@ impl MembershipRecord {
 pub struct Node {
     /// The lock key.
     pub key: Option<Key>,
+    /// The key that the node lost in a restart, if a backup can restore it.
+    pub backup: Option<Key>,
     /// The lock's fencing counter.
     pub counter: u8,
     /// The membership record, or `None` if the node is empty and no client has joined it yet.
@@ -170,10 +172,8 @@ impl Node {
 
     /// Advances the node's timers by one tick.
     pub fn tick(&mut self) {
-        if let Some(key) = &mut self.key {
-            key.left -= 1;
-        }
-        self.key = self.key.filter(|key| key.left > 0);
+        self.key = self.key.and_then(Key::tick);
+        self.backup = self.backup.and_then(Key::tick);
         if let Some(record) = &mut self.record {
             record.quarantine = record.quarantine.saturating_sub(1);
             record.settling = record.settling.saturating_sub(1);
@@ -190,7 +190,13 @@ impl Node {
 }
 
 impl Key {
-    fn is_of(self, attempt: usize) -> bool {
+    /// Returns the key as it is one tick later, unless it has expired by then.
+    pub fn tick(self) -> Option<Self> {
+        (self.left > 1).then(|| Self { left: self.left - 1, ..self })
+    }
+
+    /// Returns whether `attempt` owns the key.
+    pub fn is_of(self, attempt: usize) -> bool {
         usize::from(self.owner) == attempt
     }
 }

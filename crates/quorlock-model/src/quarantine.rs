@@ -5,7 +5,7 @@
 //! an operator who bootstraps the node.
 
 use crate::action::BackdateStep;
-use crate::action::Fault::{self, Flush, Replace, RollBack};
+use crate::action::Fault::{self, Flush, Replace, Restore, RollBack};
 use crate::node::{Acquire, BackdateRequest, MembershipRecord, Node};
 use crate::rules::{Backdating, Joined, Quarantine, Rules, World};
 use crate::state::{Phase, State};
@@ -31,7 +31,12 @@ impl Recovery<'_> {
         let Some(fault) = state.next_fault(self.world, what) else { return false };
         state.faults |= 1 << fault;
         let node = &mut state.nodes[n];
-        (node.key, node.counter) = (None, 0);
+        if what == Restore && node.backup.is_none() {
+            return false;
+        }
+        let lost = std::mem::replace(&mut node.key, node.backup.take());
+        node.backup = lost.filter(|_| what != Restore && self.world.faults.contains(&Restore));
+        node.counter = 0;
         node.record = match node.record {
             Some(record) if what == RollBack => Some(MembershipRecord { is_stale: true, ..record }),
             _ => None,

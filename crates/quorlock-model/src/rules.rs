@@ -22,6 +22,9 @@ pub struct World {
     /// For each attempt, the TTLs that its client may use instead of `ttl`, which none of them may
     /// exceed. This is empty if all clients use `ttl`.
     pub mixed_ttls: &'static [&'static [u8]],
+    /// The `hold_at_least` of the first attempt, in ticks, or 0. It exceeds `ttl`. To save states, the
+    /// other attempts are then not renewed.
+    pub long_hold: u8,
     /// The number of nodes that must confirm a fencing token (at least a quorum), or `None` if
     /// attempts do not use fencing tokens.
     pub fenced: Option<usize>,
@@ -78,6 +81,11 @@ impl World {
     /// Returns the TTLs that the given attempt may use.
     pub fn ttls(&self, attempt: usize) -> Vec<u8> {
         self.mixed_ttls.get(attempt).map_or_else(|| vec![self.max_ttl()], |ttls| ttls.to_vec())
+    }
+
+    /// Returns the `hold_at_least` of the given attempt.
+    pub fn hold(&self, attempt: usize) -> u8 {
+        if attempt == 0 { self.long_hold } else { 0 }
     }
 
     /// Returns the shortest TTL that any client may use.
@@ -190,6 +198,8 @@ pub struct Rules {
     pub repair_in_round: bool,
     /// Whether a renewal ignores a key that may have been set in the last third of the lease.
     pub late_keys_void: bool,
+    /// Whether the key of a long hold may be such a late key, however soon it expires.
+    pub distrusts_long_keys: bool,
     /// Whether such a late key still counts if its node is not in quarantine.
     pub voting_nodes_count: bool,
     /// Whether a node's earlier confirmation remains valid after a request to that node fails.
@@ -215,6 +225,7 @@ impl Rules {
         repair_proven: true,
         repair_in_round: true,
         late_keys_void: true,
+        distrusts_long_keys: true,
         voting_nodes_count: true,
         baselines_survive: true,
         brief_repairs: false,

@@ -90,7 +90,15 @@ impl State {
             let is_joined = !world.is_new && world.memberships[0].contains(index);
             let record = is_joined.then(|| MembershipRecord::new(0, 0));
             let (request, exchanges) = Default::default();
-            Node { key: None, counter: 0, record, older_leases: Some(0), request, exchanges }
+            Node {
+                key: None,
+                backup: None,
+                counter: 0,
+                record,
+                older_leases: Some(0),
+                request,
+                exchanges,
+            }
         };
         Self {
             nodes: std::array::from_fn(node),

@@ -102,6 +102,7 @@ const TOKENS: World = World {
     clients: &[&[0], &[0]],
     ttl: None,
     mixed_ttls: &[],
+    long_hold: 0,
     fenced: Some(2),
     proposals: &[0],
     extends: 0,
@@ -139,7 +140,7 @@ pub fn all() -> Vec<Variant> {
     let leases =
         [leases(), rounds(), stalls(), wrong_leases(), nodes::quarantines(), other_nodes()]
             .concat();
-    [tokens(), wrong_tokens(), leases, ttls::mixed(), nodes::changes()].concat()
+    [tokens(), wrong_tokens(), leases, ttls::mixed(), ttls::long_holds(), nodes::changes()].concat()
 }
 
 fn tokens() -> Vec<Variant> {

@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
-use quorlock_model::group;
 use quorlock_model::report::{self, Outcome};
 use quorlock_model::variants::{self, Expected, Size};
+use quorlock_model::{eviction, group};
 
 const HELP: &str = "\
 Check quorlock's algorithm in every state that a few nodes and attempts can reach.
@@ -25,7 +25,7 @@ The search is limited to 5 nodes, 3 attempts, a TTL of 6 ticks, 2 renewals per
 lease and 3 faults. A Sentinel group or cluster has at most 3 witnesses and 2
 failovers. See crates/quorlock-model/README.md for the properties and conclusions.";
 
-/// A variant of either model.
+/// A variant of any of the models.
 struct Variant {
     name: &'static str,
     description: &'static str,
@@ -75,7 +75,12 @@ fn all_variants() -> Vec<Variant> {
         let group::variants::Variant { name, description, expected, size, .. } = variant;
         Variant { name, description, expected, size, check: Box::new(move || variant.check()) }
     });
-    independent.chain(groups).collect()
+    let evictions = eviction::variants::all().into_iter().map(|variant| {
+        let eviction::variants::Variant { name, description, expected, .. } = variant;
+        let check = Box::new(move || variant.check());
+        Variant { name, description, expected, size: Size::Small, check }
+    });
+    independent.chain(groups).chain(evictions).collect()
 }
 
 fn are_known(names: &[&str], all: &[Variant]) -> bool {

@@ -1,7 +1,7 @@
-//! The variants in which clients use different TTLs for the same lock.
+//! The variants in which clients use different TTLs for the same lock, or keys that outlast the TTL.
 
-use super::{CORRECT, RESTART, Size, Variant};
-use crate::action::NodeSet;
+use super::{CORRECT, RESTART, Size, TWO_RENEWALS, Variant};
+use crate::action::{Fault, NodeSet};
 use crate::rules::{Quarantine, Rules, World};
 
 /// Three nodes, on which the second client's TTL is twice as long as the first client's.
@@ -38,6 +38,26 @@ pub(super) fn mixed() -> Vec<Variant> {
             ONE_SERVER,
         )
         .with_rules(Rules { quarantine: Quarantine::Off, ..CORRECT })
+        .sized(Size::Medium),
+    ]
+}
+
+/// Returns the variants that show why the age of a long hold's key proves nothing.
+pub(super) fn long_holds() -> Vec<Variant> {
+    let world = World { long_hold: 4, faults: &[Fault::Restart, Fault::Restore], ..TWO_RENEWALS };
+    vec![
+        Variant::holds(
+            "long-hold",
+            "`short-rounds` with a key that outlasts a quarantine, and returns from a backup",
+            world,
+        )
+        .sized(Size::Medium),
+        Variant::two_holders(
+            "long-hold-old-keys-count",
+            "`long-hold`, but a key that expires soon counts in the last third of a lease",
+            world,
+        )
+        .with_rules(Rules { distrusts_long_keys: false, ..CORRECT })
         .sized(Size::Medium),
     ]
 }
