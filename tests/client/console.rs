@@ -28,6 +28,11 @@ impl Console {
     pub(crate) async fn next(&mut self) -> Option<String> {
         self.0.recv().await
     }
+
+    /// Like [`next`](Self::next), but blocks the thread.
+    pub(crate) fn blocking_next(&mut self) -> Option<String> {
+        self.0.blocking_recv()
+    }
 }
 
 /// Sends one line to the test.

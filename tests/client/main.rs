@@ -15,10 +15,12 @@
 //! | `compete` | Acquires and releases the lock until all programs together have written `--rounds` lines to `--log`. | `violation: ...`, `done` | |
 //! | `schedule` | Runs the shell command `--command` on the `--schedule`, until it is killed. | | |
 //! | `fork` | Acquires the lock at startup, and forks once per `fork`. The child tries to use the inherited handle and guard. | `acquired`, `child ...` | `fork`, `again`, `extend`, `release` |
+//! | `blocked` | Acquires the lock at startup, and then blocks its runtime and its logger. | `acquired`, `child ...`, `the watchdog logged ...` | `fork and drop`, `fork and drive`, `release` |
 //!
 //! Failures are reported as `error ...`. Tests and scripts parse all of this output.
 
 mod acquire;
+mod blocked;
 mod bootstrap;
 mod compete;
 mod console;
@@ -51,6 +53,7 @@ async fn main() -> ExitCode {
         "bootstrap" => bootstrap::run(&options).await,
         "compete" => compete::run(&options, &mut console).await,
         "fork" => forked::run(&options, &mut console).await,
+        "blocked" => blocked::run(&options, &mut console),
         "contend" => contend::run(&options, &mut console).await,
         "schedule" => {
             if let Err(error) = schedule::run(&options).await {

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorlock::Redlock;
+use quorlock::{Builder, Redlock};
 
 /// The parsed command line.
 #[derive(Debug, Default)]
@@ -109,6 +109,11 @@ impl Options {
     ///
     /// Returns the builder's error if the settings are invalid.
     pub(crate) fn redlock(&self) -> Result<Redlock, quorlock::Error> {
+        self.builder().build()
+    }
+
+    /// Returns a builder with these options.
+    pub(crate) fn builder(&self) -> Builder {
         let mut builder = Redlock::builder(self.urls.clone());
         builder = builder.ttl(self.ttl).prefix(&*self.prefix).label(&*self.label);
         if let Some(max_ttl) = self.max_ttl {
@@ -129,6 +134,6 @@ impl Options {
         if let Some(factor) = self.drift_factor {
             builder = builder.drift_factor(factor);
         }
-        builder.build()
+        builder
     }
 }

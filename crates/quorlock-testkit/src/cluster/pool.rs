@@ -121,8 +121,7 @@ async fn start(backend: Backend, access: Access, size: usize) -> Result<Vec<Node
             Ok(numbered(try_join_all((0..size).map(start)).await?, Kind::Process))
         }
         Backend::Embedded => {
-            let start = |_| EmbeddedNode::tcp();
-            let started = try_join_all((0..size).map(start)).await;
+            let started = EmbeddedNode::on_own_thread(size).await;
             Ok(numbered(started.map_err(Error::io("a loopback port"))?, Kind::Embedded))
         }
     }

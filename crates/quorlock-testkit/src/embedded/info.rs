@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::reply::{Args, lossy};
+
 use super::keyspace::{DATABASES, Keyspace};
 
 /// The values that a node reports in `INFO`. A restart resets the first eight fields and leaves the
@@ -22,6 +24,8 @@ pub(crate) struct ServerInfo {
     pub(crate) evicted_keys: u64,
     /// The number of commands that have been executed, including those in scripts.
     pub(crate) executed: u64,
+    /// The same commands with their arguments. This is `None` unless a test needs it.
+    pub(crate) trace: Option<Vec<String>>,
     pub(crate) version: &'static str,
     pub(crate) port: u16,
     pub(crate) role: Role,
@@ -72,6 +76,14 @@ impl Mode {
 }
 
 impl ServerInfo {
+    /// Records that the server executes a command.
+    pub(crate) fn note_command(&mut self, args: &Args) {
+        self.executed += 1;
+        if let Some(trace) = &mut self.trace {
+            trace.push(Vec::from_iter(args.iter().map(|word| lossy(word))).join(" "));
+        }
+    }
+
     /// Returns the values for a server with the default configuration, in the Redis version that
     /// the node imitates.
     pub(crate) fn of_default_server() -> Self {

@@ -36,11 +36,13 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use tokio::io::DuplexStream;
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
 
 pub use self::clock::ClockJump;
 use self::clock::NodeClock;
@@ -76,6 +78,8 @@ struct Owner {
     runtime: Handle,
     /// The number of handles that have been given a seed for this node.
     seeded_handles: AtomicU64,
+    /// Stops the thread that serves the node when its last node is dropped, if there is such a thread.
+    thread: OnceLock<Arc<oneshot::Sender<()>>>,
 }
 
 impl EmbeddedNode {
@@ -99,6 +103,27 @@ impl EmbeddedNode {
         Ok(node)
     }
 
+    /// Starts nodes that share a new thread. Like real servers, they keep responding while the code
+    /// under test blocks its runtime.
+    pub(crate) async fn on_own_thread(count: usize) -> io::Result<Vec<Self>> {
+        let (stop, stopped) = oneshot::channel();
+        let (started, nodes) = oneshot::channel();
+        std::thread::Builder::new().spawn(move || {
+            match Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => runtime.block_on(async {
+                    drop(started.send(try_join_all((0..count).map(|_| Self::tcp())).await));
+                    let _ = stopped.await;
+                }),
+                Err(error) => drop(started.send(Err(error))),
+            }
+        })?;
+        let (nodes, stop) = (nodes.await.map_err(io::Error::other)??, Arc::new(stop));
+        for node in &nodes {
+            node.0.thread.get_or_init(|| Arc::clone(&stop));
+        }
+        Ok(nodes)
+    }
+
     /// Starts a node that is reachable only through in-memory pipes.
     ///
     /// The node is deterministic: its clock starts at a fixed date, and its `run_id` values are
@@ -109,7 +134,8 @@ impl EmbeddedNode {
 
     fn start(name: String, clock: NodeClock) -> Self {
         let server = Arc::new(Mutex::new(Server::new(name, clock)));
-        Self(Arc::new(Owner { server, runtime: Handle::current(), seeded_handles: 0.into() }))
+        let (seeded_handles, thread) = Default::default();
+        Self(Arc::new(Owner { server, runtime: Handle::current(), seeded_handles, thread }))
     }
 
     /// Opens an in-memory connection to the node.
@@ -221,6 +247,13 @@ impl EmbeddedNode {
     /// Returns the most recent 4,096 commands from clients, with their arguments, oldest first.
     pub fn log(&self) -> Vec<String> {
         self.with(|server| server.stats.log.iter().cloned().collect())
+    }
+
+    /// Returns the commands that the node has executed since the previous call. Those that a script
+    /// has called start with a tab.
+    #[doc(hidden)]
+    pub fn take_trace(&self) -> Vec<String> {
+        self.with(|server| server.info.trace.replace(Vec::new()).unwrap_or_default())
     }
 
     /// Returns the number of commands that the node has executed and replied to.

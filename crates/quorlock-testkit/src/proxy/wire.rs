@@ -12,6 +12,7 @@ use std::time::Duration;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio_util::either::Either;
 
@@ -113,6 +114,8 @@ pub(crate) struct Port {
     /// `None` if the operating system allows only one socket per port.
     _placeholder: Option<TcpSocket>,
     listening: Option<Listening>,
+    /// The runtime that serves the connections.
+    runtime: Handle,
 }
 
 impl Port {
@@ -134,7 +137,7 @@ impl Port {
             Err(_) => (placeholder, None),
         };
         let listening = Some(Listening::start(socket.listen(BACKLOG)?, on_accept));
-        Ok(Self { addr, _placeholder: placeholder, listening })
+        Ok(Self { addr, _placeholder: placeholder, listening, runtime: Handle::current() })
     }
 
     /// Stops listening, so that new connections are refused.
@@ -147,6 +150,7 @@ impl Port {
         &mut self,
         on_accept: impl Fn(TcpStream) + Send + 'static,
     ) -> io::Result<()> {
+        let _runtime = self.runtime.enter();
         self.listening = Some(Listening::start(bind(self.addr)?.listen(BACKLOG)?, on_accept));
         Ok(())
     }

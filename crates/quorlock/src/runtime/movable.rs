@@ -10,8 +10,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -45,10 +45,11 @@ impl MovableTask {
         let stand_in = Arc::<StandIn>::default();
         let host = Host::new(stand_in.attach(future), None);
         let current = Mutex::new(Arc::downgrade(&host));
-        let has_worker = AtomicBool::new(false);
+        let waiting_workers = AtomicUsize::new(0);
         let process = ServingProcess::default();
         process.enter();
-        let running = Arc::new(Running { runtime, stand_in, host: current, has_worker, process });
+        let running =
+            Arc::new(Running { runtime, stand_in, host: current, waiting_workers, process });
         *lock(&self.running) = Arc::downgrade(&running);
         spawner.spawn(Box::pin(HostTask { running, host }));
     }
@@ -82,20 +83,32 @@ struct Running {
     stand_in: Arc<StandIn>,
     /// The current host. Its tokio task owns it, so the future is dropped with the runtime.
     host: Mutex<Weak<Mutex<Host>>>,
-    /// Whether a worker has arrived since the last alarm. It sets this before it waits for the
-    /// host's mutex, which a busy stand-in could otherwise keep taking first.
-    has_worker: AtomicBool,
+    /// The number of workers that are waiting for a host's mutex.
+    waiting_workers: AtomicUsize,
     /// A forked child must leave the host alone, because the fork may have interrupted a stand-in.
     process: ServingProcess,
 }
 
 impl Running {
+    /// Locks `host` for a worker, which waits for at most one poll by the stand-in.
+    ///
+    /// The mutex is not fair, so a busy stand-in could otherwise keep taking it first.
+    fn lock_for_worker<'a>(&self, host: &'a Mutex<Host>) -> MutexGuard<'a, Host> {
+        self.waiting_workers.fetch_add(1, Ordering::SeqCst);
+        let mut host = lock(host);
+        self.waiting_workers.fetch_sub(1, Ordering::SeqCst);
+        if host.asked_at.take().is_some() {
+            self.stand_in.catch_up();
+        }
+        host
+    }
+
     fn poll_if_stalled(&self, now: Instant, patience: Duration) -> bool {
+        if self.waiting_workers.load(Ordering::SeqCst) > 0 {
+            return false;
+        }
         let Some(host) = lock(&self.host).upgrade() else { return false };
         let Ok(mut host) = host.try_lock() else { return false };
-        if self.has_worker.swap(false, Ordering::Relaxed) {
-            host.asked_at = None;
-        }
         if now.saturating_duration_since(*host.asked_at.get_or_insert(now)) < patience {
             return false;
         }
@@ -141,16 +154,15 @@ impl Future for HostTask {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        self.running.has_worker.store(true, Ordering::Relaxed);
-        let mut host = match self.host.try_lock() {
-            Ok(host) if host.asked_at.is_none() => host,
-            _ if self.running.process.is_forked_child() => return Poll::Pending,
-            attempt => attempt.ok().unwrap_or_else(|| lock(&self.host)),
-        };
-        if host.asked_at.take().is_some() {
-            self.running.stand_in.catch_up();
+        if let Ok(mut host) = self.host.try_lock()
+            && host.asked_at.is_none()
+        {
+            return host.poll(cx);
         }
-        host.poll(cx)
+        if self.running.process.is_forked_child() {
+            return Poll::Pending;
+        }
+        self.running.lock_for_worker(&self.host).poll(cx)
     }
 }
 
@@ -160,11 +172,7 @@ impl Drop for HostTask {
         if self.running.process.is_forked_child() {
             return std::mem::forget((Arc::clone(&self.running), Arc::clone(&self.host)));
         }
-        let mut host = lock(&self.host);
-        if host.asked_at.is_some() {
-            self.running.stand_in.catch_up();
-        }
-        host.future = None;
+        self.running.lock_for_worker(&self.host).future = None;
     }
 }
 
@@ -198,6 +206,41 @@ mod tests {
 
     use super::*;
     use crate::runtime::clock::TokioSpawner;
+    use crate::runtime::stand_in;
+
+    #[test]
+    fn a_returning_worker_waits_for_only_one_poll_of_a_busy_stand_in() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let task = Arc::new(MovableTask::default());
+        let (polled, polls) = mpsc::channel();
+        let own_task = Arc::clone(&task);
+        let future = std::future::poll_fn(move |_| {
+            let running = lock(&own_task.running).upgrade().unwrap();
+            let _ = polled.send(stand_in::is_polling());
+            if !stand_in::is_polling() {
+                return Poll::Ready(());
+            }
+            // Keep the task until a worker waits for it.
+            while running.waiting_workers.load(Ordering::SeqCst) == 0 {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            Poll::Pending
+        });
+        let context = runtime.enter();
+        task.spawn(&TokioSpawner::default(), Box::pin(future));
+        drop(context);
+        let (stop, stopped) = mpsc::channel::<()>();
+        let stand_in = std::thread::spawn(move || {
+            while stopped.try_recv() == Err(mpsc::TryRecvError::Empty) {
+                task.keep_running(SystemClock.real_now(), Duration::ZERO);
+            }
+        });
+        assert_eq!(polls.recv(), Ok(true));
+        runtime.block_on(tokio::task::yield_now());
+        drop(stop);
+        stand_in.join().unwrap();
+        assert_eq!(Vec::from_iter(polls.try_iter()), [false]);
+    }
 
     #[test]
     fn moves_leave_no_tasks_behind_and_do_not_pile_up_while_all_workers_are_blocked() {

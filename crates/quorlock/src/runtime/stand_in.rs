@@ -5,7 +5,13 @@
 //! neither expired timers nor ready sockets, so the stand-in wakes each of them before it polls the
 //! task. They then read the clock or make their system call themselves.
 //!
-//! The stand-in runs none of the application's code, which could wait for the blocked thread.
+//! # Rules for the renewal task and the connection task
+//!
+//! - **Sleep only with `Clock`, and use sockets only through `SocketWire`.** A stand-in cannot drive
+//!   any other timer or socket, so a blocked program would lose its locks. To add another kind, give it
+//!   a [`Wait`], or use [`or_check`].
+//! - Do not make a renewal wait for a spawned task, which needs a worker. `spawn_blocking` works.
+//! - Run none of the application's code, which could wait for the blocked thread. See [`defer`].
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

@@ -161,7 +161,7 @@ impl Command {
             return outcome;
         }
         view.info.called.insert(self.name);
-        view.info.executed += 1;
+        view.info.note_command(args);
         match self.run {
             Read(run) => {
                 let outcome = run(view, args);
@@ -216,8 +216,13 @@ impl Server {
         }
         match command.run {
             Run::Session(run) | Script(run) => {
-                self.info.executed += 1;
-                run(self, session, args)
+                self.info.note_command(args);
+                let first_call = self.info.trace.as_ref().map_or(0, Vec::len);
+                let outcome = run(self, session, args);
+                for call in self.info.trace.iter_mut().flatten().skip(first_call) {
+                    call.insert(0, '\t');
+                }
+                outcome
             }
             _ => {
                 let mut view = self.view(session).1;
