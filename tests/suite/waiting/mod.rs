@@ -8,6 +8,7 @@ mod dead_waiters;
 mod estimates;
 mod fleet;
 mod handovers;
+mod limits;
 mod long_waits;
 mod mixed_quorums;
 mod notifications;

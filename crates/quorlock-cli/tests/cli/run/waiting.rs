@@ -1,0 +1,138 @@
+//! Records how long `run` and `hold` wait, for each combination of their options and obstacles.
+//!
+//! All commands of a test start together. Each obstacle lasts until the commands that give up on it
+//! have exited, and for long enough to show that the others do not. Finally, the lock becomes free.
+
+use std::process::Stdio;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+
+use self::Obstacle::{Held, Outage, Quarantine};
+use crate::support::{Nodes, Started};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Obstacle {
+    Held,
+    Outage,
+    Quarantine,
+}
+
+/// The sequences of obstacles, which are the columns of [`TABLE`].
+const SEQUENCES: [&[Obstacle]; 7] = [
+    &[Held],
+    &[Outage],
+    &[Quarantine],
+    &[Held, Outage],
+    &[Outage, Held],
+    &[Quarantine, Held],
+    &[Held, Quarantine],
+];
+
+/// The exit status for each sequence. A `-` means that the command outlasts an obstacle, and then gets
+/// the lock unless a status follows.
+const TABLE: [(&str, [&str; 7]); 14] = [
+    ("run", ["-", "69", "-", "-69", "69", "--", "--"]),
+    ("run -n", ["75", "69", "69", "75", "69", "69", "75"]),
+    ("run -w 2s", ["75", "69", "69", "75", "69", "69", "75"]),
+    ("run -w 5m", ["-", "-", "-", "--", "--", "--", "--"]),
+    ("run --wait-for-nodes 2s", ["-", "69", "69", "-69", "69", "69", "-69"]),
+    ("run --wait-for-nodes 5m", ["-", "-", "-", "--", "--", "--", "--"]),
+    ("run -n --wait-for-nodes 5m", ["75", "-", "-", "75", "-75", "-75", "75"]),
+    ("run -w 5m --wait-for-nodes 2s", ["-", "69", "69", "-69", "69", "69", "-69"]),
+    ("run --once 1", ["-", "-", "-", "--", "--", "--", "--"]),
+    ("run --once 1 -w 2s", ["75", "-", "-", "75", "-75", "-75", "75"]),
+    ("run --timezone UTC --schedule NOW -n", ["75", "-", "-", "75", "-75", "-75", "75"]),
+    ("hold", ["-", "69", "69", "-69", "69", "69", "-69"]),
+    ("hold -n", ["75", "69", "69", "75", "69", "69", "75"]),
+    ("hold -w 5m", ["-", "-", "-", "--", "--", "--", "--"]),
+];
+
+/// The lock name and the process of one row, and the part of its cell that has yet to be checked.
+struct Row {
+    name: String,
+    line: &'static str,
+    process: Started,
+    rest: &'static str,
+}
+
+fn check(column: usize) {
+    let nodes = Nodes::with(1, "").with_default_timeout();
+    let record = nodes.first_value("quorlock:marker:").unwrap();
+    let names: Vec<_> = (0..TABLE.len()).map(|row| format!("job{row}")).collect();
+    let hold_all = || names.iter().for_each(|it| _ = nodes.query(&["SET", it, "x", "EX", "600"]));
+    let sequence = SEQUENCES[column];
+    // A lock must already be held when the earlier obstacle ends.
+    if sequence.contains(&Held) {
+        hold_all();
+    }
+    let mut rows = Vec::new();
+    for &obstacle in sequence {
+        match obstacle {
+            Held => {}
+            Outage => nodes.freeze_only(&[0]),
+            Quarantine => _ = nodes.query(&["DEL", "quorlock:marker:"]),
+        }
+        if obstacle == sequence[0] {
+            rows.extend(
+                TABLE.iter().zip(&names).map(|(row, name)| start(&nodes, row, column, name)),
+            );
+        }
+        outlast(obstacle, &mut rows);
+        match obstacle {
+            Held => {}
+            Outage => nodes.freeze_only(&[]),
+            Quarantine => _ = nodes.query(&["SET", "quorlock:marker:", &record]),
+        }
+    }
+    for Row { name, .. } in rows.iter().filter(|_| sequence.contains(&Held)) {
+        nodes.query(&["DEL", name]);
+    }
+    for Row { line, process, .. } in &mut rows {
+        assert_eq!(process.wait().code(), Some(0), "{line}");
+    }
+}
+
+fn start(
+    nodes: &Nodes,
+    (line, cells): &(&'static str, [&'static str; 7]),
+    column: usize,
+    name: &str,
+) -> Row {
+    let words = line.replace("NOW", &Timestamp::now().strftime("%H:%M").to_string());
+    let command = if line.starts_with("run") { &["--", "true"][..] } else { &[] };
+    let mut quorlock = nodes.quorlock(words.split(' '));
+    let process = Started::new(quorlock.arg(name).args(command).stderr(Stdio::null()));
+    Row { name: name.to_owned(), line, process, rest: cells[column] }
+}
+
+/// Checks which commands give up on `obstacle`, and removes their rows.
+fn outlast(obstacle: Obstacle, rows: &mut Vec<Row>) {
+    let started = Instant::now();
+    for mut row in rows.extract_if(.., |row| !row.rest.starts_with('-')) {
+        assert_eq!(row.process.wait().code(), row.rest.parse().ok(), "{obstacle:?}: {}", row.line);
+    }
+    // By default, a call gives up after ten seconds without a quorum.
+    let shortest = Duration::from_secs(if obstacle == Held { 4 } else { 13 });
+    sleep(shortest.saturating_sub(started.elapsed()));
+    for row in rows {
+        assert_eq!(row.process.ended(), None, "{obstacle:?}: {}", row.line);
+        row.rest = &row.rest[1..];
+    }
+}
+
+#[test]
+fn a_held_lock_an_outage_or_a_quarantine() {
+    std::thread::scope(|scope| (0..3).for_each(|column| _ = scope.spawn(move || check(column))));
+}
+
+#[test]
+fn a_change_between_a_held_lock_and_an_outage() {
+    std::thread::scope(|scope| (3..5).for_each(|column| _ = scope.spawn(move || check(column))));
+}
+
+#[test]
+fn a_change_between_a_held_lock_and_a_quarantine() {
+    std::thread::scope(|scope| (5..7).for_each(|column| _ = scope.spawn(move || check(column))));
+}
