@@ -153,7 +153,7 @@ pub(crate) fn describe_input(error: &InvalidInput) -> String {
             format!("a `--max-hold` of {max_hold:?} is too short: the minimum is 1 ms")
         }
         InvalidInput::HoldAtLeastTooLong { hold_at_least, .. } => {
-            format!("a `--hold-at-least` of {hold_at_least:?} is too long: the maximum is 365 days")
+            format!("a `--hold-at-least` of {hold_at_least:?} is too long: the maximum is 35 days")
         }
         InvalidInput::NoHashTag { .. } => {
             format!("{error}, in the configuration file or with `QUORLOCK_PREFIX`")

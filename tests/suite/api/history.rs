@@ -115,7 +115,8 @@ async fn generated_names_leave_room_for_scheduled_jobs() {
     };
     let is_recorded = async |name, is_scheduled: bool| {
         let plan = Plan { schedule: "02:00".into(), zone: "UTC".into(), due: 0, next: 0 };
-        let recording = redlock.history().begin(name, 1, None, 1, is_scheduled.then_some(plan));
+        let recording =
+            redlock.history().begin(name, 1, None, 1, Duration::ZERO, is_scheduled.then_some(plan));
         recording.end(Ending::LockLost).await.has_quorum
     };
     add(1..MAX_UNSCHEDULED_JOBS, "9000000000000");

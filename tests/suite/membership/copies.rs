@@ -2,7 +2,7 @@
 
 use futures::future::try_join_all;
 use quorlock::{Error, JobOutcome};
-use quorlock_testkit::embedded::{EmbeddedNode, Reply};
+use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, Reply};
 use tokio::time::sleep;
 
 use super::caches::{
@@ -62,6 +62,22 @@ async fn g4_no_copy_outlasts_its_lock() {
     sleep(11 * SECOND).await;
     redlock.lock(["a", "b"]).await.unwrap().release().await.unwrap();
     assert_eq!(caches.0[0].run(&["ZCARD", COPIES]), Reply::Int(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_hold_is_restored_until_it_ends_and_takes_no_place_of_a_record() {
+    let caches = cache_with_copies().await;
+    let hold = 35 * 24 * 60 * MINUTE;
+    let redlock = caches.client();
+    redlock.lock("a").hold_at_least(hold).await.unwrap().release().await.unwrap();
+    redlock.close(SECOND).await.unwrap();
+    let records = caches.0[0].run(&["ZRANGE", COPIES, "100000000000", "+inf", "BYSCORE"]);
+    assert_eq!(records, Reply::Array(Vec::new()));
+    for (time, is_free) in [(MINUTE, false), (hold - 2 * MINUTE, false), (2 * MINUTE, true)] {
+        caches.0[0].evict(|_| true);
+        caches.0[0].jump_clock(time, ClockJump::Forward);
+        assert_eq!(caches.client().try_lock("a").run(async {}).await.unwrap().is_some(), is_free);
+    }
 }
 
 /// Returns whether the job has run, or `None` if it was refused.

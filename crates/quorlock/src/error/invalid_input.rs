@@ -108,8 +108,8 @@ pub enum InvalidInput {
         /// The `max_hold` that was requested.
         max_hold: Duration,
     },
-    /// `hold_at_least` is longer than 365 days.
-    #[error("a `hold_at_least` of {hold_at_least:?} is too long: the maximum is 365 days")]
+    /// `hold_at_least` is longer than 35 days.
+    #[error("a `hold_at_least` of {hold_at_least:?} is too long: the maximum is 35 days")]
     HoldAtLeastTooLong {
         /// The `hold_at_least` that was requested.
         hold_at_least: Duration,

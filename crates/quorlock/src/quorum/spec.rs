@@ -40,6 +40,13 @@ impl LockSpec {
         self.validity.zero().covering(guaranteed).ttl().saturating_add(left - guaranteed)
     }
 
+    /// Returns the longest TTL that a key can have without a long `hold_at_least`.
+    ///
+    /// A release counts as pending for at most this long, so that `close` never waits for days.
+    pub(crate) fn longest_ttl(&self) -> Duration {
+        self.max_ttl.max(self.validity.ttl())
+    }
+
     pub(crate) fn request(
         &self,
         verb: Verb,
@@ -56,7 +63,11 @@ impl LockSpec {
             access: self.access,
             keys: self.keys.clone(),
             lock_value: Arc::clone(lock_value),
-            ttl: self.key_ttl(),
+            ttl: if verb.is_release() {
+                self.key_ttl().min(self.longest_ttl())
+            } else {
+                self.key_ttl()
+            },
             fence: lift.map(|token| Fence::Lift(token.get())),
             time_limit: self.time_limit,
             asked,

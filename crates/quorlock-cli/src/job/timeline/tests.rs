@@ -29,6 +29,7 @@ pub(super) fn attempt(
         pid: 1,
         run: Some(run.id.clone()),
         slot: 1,
+        has_long_hold: false,
         plan: Some(Plan { schedule: text.to_owned(), zone: zone.to_owned(), due, next }),
         end: end.map(|ending| (ending, Duration::from_secs(1))),
     }

@@ -4,6 +4,7 @@
 //! request times out after 50 ms, and other tests can keep the nodes busy for that long.
 
 mod at_most;
+mod cooldowns;
 mod cron;
 mod crontab_lines;
 mod due;
@@ -34,3 +35,4 @@ mod stalls;
 mod status;
 mod stopping;
 mod terminal;
+mod waiting;

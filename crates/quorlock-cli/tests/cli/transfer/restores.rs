@@ -241,7 +241,14 @@ fn random_odd_names_survive_a_round_trip() {
             let guard = redlock.lock(Resources::from_bytes([name])).fenced().await.unwrap();
             guard.record_success("latest").await.unwrap();
             if redlock.history().check_name(name).is_ok() {
-                redlock.history().begin(str::from_utf8(name).unwrap(), 1, None, 1, None);
+                redlock.history().begin(
+                    str::from_utf8(name).unwrap(),
+                    1,
+                    None,
+                    1,
+                    Duration::ZERO,
+                    None,
+                );
             }
             guard.release().await.unwrap();
         }

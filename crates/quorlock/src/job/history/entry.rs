@@ -26,6 +26,8 @@ pub struct Attempt {
     pub run: Option<String>,
     /// Which of the job's alternative locks the attempt held, counting from 1.
     pub slot: u8,
+    /// Whether `hold_at_least` exceeds `max_ttl`, so that the lock's key outlasts a crash by far.
+    pub has_long_hold: bool,
     /// The job's schedule, if it has one.
     pub plan: Option<Plan>,
     /// How the attempt ended and how long it took, unless only its start was recorded.
@@ -108,6 +110,7 @@ impl Attempt {
             pid: field("pid")?.parse().ok()?,
             run: field("run").map(str::to_owned),
             slot: field("slot").map_or(Ok(1), str::parse).ok()?,
+            has_long_hold: field("hold") == Some("long"),
             plan,
             end,
         })
@@ -131,6 +134,9 @@ impl Attempt {
         }
         if self.slot != 1 {
             add("slot", &self.slot);
+        }
+        if self.has_long_hold {
+            add("hold", &"long");
         }
         if let Some(plan) = &self.plan {
             add("schedule", &plan.schedule);

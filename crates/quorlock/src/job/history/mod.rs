@@ -83,6 +83,7 @@ impl History {
         pid: u32,
         run: Option<&str>,
         slot: u8,
+        hold_at_least: Duration,
         plan: Option<Plan>,
     ) -> Recording {
         let client = &self.client;
@@ -94,6 +95,7 @@ impl History {
             pid,
             run: run.map(str::to_owned),
             slot,
+            has_long_hold: hold_at_least > client.settings.max_ttl,
             plan,
             end: None,
         };
