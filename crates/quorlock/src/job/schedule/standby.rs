@@ -15,6 +15,7 @@ use crate::error::{Error, MissCause};
 use crate::job::schedule::clock_check::MAX_DIFFERENCE;
 use crate::job::schedule::latest_run::LatestRun;
 use crate::job::schedule::runs::{Run, Schedule};
+use crate::lock::wait::quarantine::{CallKind, Obstacle, time_to_wait};
 use crate::runtime::clock::saturating_add;
 
 /// How long after its due time a run is still joined by an instance that has just started.
@@ -322,10 +323,9 @@ impl Standby {
     /// Records an error that has kept this instance from attempting `run`.
     pub(super) fn note_error(&mut self, run: Option<&Run>, error: &Error, now: Now) {
         let earlier = self.errors.map_or(0, |(count, _)| count);
-        let mut delay = match error {
-            Error::Quarantined { ends_in, .. } => *ends_in,
-            _ => doubled(MIN_ERROR_DELAY, earlier),
-        };
+        let obstacle = Obstacle::of(error).filter(|it| it.ends_in.is_some());
+        let quarantine = obstacle.and_then(|it| time_to_wait(CallKind::Job, it, Duration::MAX));
+        let mut delay = quarantine.unwrap_or_else(|| doubled(MIN_ERROR_DELAY, earlier));
         if let Some(run) = run {
             // Leave time for further tries, in case the nodes recover just after the next one.
             delay = delay.min(between(now.wall, run.next) / 4);

@@ -34,17 +34,25 @@ fn a_call_yields_only_without_a_queue_and_only_for_a_while() {
 }
 
 #[test]
-fn a_call_outlasts_only_what_ends_before_its_timeout() {
+fn the_time_without_a_quorum_counts_from_the_first_failure_unless_there_is_a_wait_timeout() {
     let now = SystemClock.now();
-    let mut wait = WaitLimit::new(now, Some(100 * MS));
-    assert!(wait.outlasts(99 * MS, now) && !wait.outlasts(100 * MS, now));
-    assert!(!wait.outlasts(60 * MS, saturating_add(now, 50 * MS)));
+    assert_eq!(WaitLimit::new(now, Some(100 * MS)).left_without_quorum(now + 30 * MS), 70 * MS);
     let mut unlimited = WaitLimit::new(now, None);
-    assert!(!unlimited.outlasts(NO_QUORUM_LIMIT, now));
-    assert!(
-        !unlimited.outlasts(NO_QUORUM_LIMIT - MS, saturating_add(now, MS)),
-        "the limit should count from the first failure"
-    );
+    assert_eq!(unlimited.left_without_quorum(now + MS), NO_QUORUM_LIMIT);
+    assert_eq!(unlimited.left_without_quorum(now + 2 * MS), NO_QUORUM_LIMIT - MS);
+}
+
+#[test]
+fn a_node_timeout_limits_each_outage_and_pauses_the_wait_timeout() {
+    let start = SystemClock.now();
+    let at = |millis: u32| start + millis * MS;
+    let retry = |millis: u32| Next::RetryAfter(millis * MS);
+    let mut limit = WaitLimit::new(start, Some(100 * MS));
+    limit.set_node_timeout(NodeTimeout { limit: 1_000 * MS, used: 200 * MS });
+    assert_eq!((limit.end(), limit.left_without_quorum(at(300))), (Some(at(800)), 500 * MS));
+    assert_eq!(limit.after_denial(Duration::MAX, Duration::ZERO, at(500)), retry(100));
+    assert_eq!(limit.left_without_quorum(at(560)), 1_000 * MS);
+    assert_eq!(limit.after_denial(Duration::MAX, Duration::ZERO, at(1_500)), retry(40));
 }
 
 #[test]
