@@ -3,12 +3,13 @@
 //! This works on the byte stream, below the parser. It therefore covers every reply and
 //! notification, and adds no work to the connections of independent nodes.
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -59,7 +60,9 @@ impl Gate {
     ///
     /// Otherwise, this closes the connection and returns the reason.
     pub(crate) async fn confirm(&self) -> Result<(), Failure> {
-        match self.group.confirm(Duration::ZERO).await {
+        // Slow witnesses must not close a connection that renewals still need.
+        let asked = self.group.clock.now();
+        match poll_fn(|cx| self.group.poll_roll_calls(cx, |it| it.finished_since(asked))).await {
             Ok(primary) if primary.tenure == self.primary.tenure => Ok(()),
             Ok(primary) => Err(self.close(replaced_by(&primary.endpoint))),
             Err(failure) => Err(self.close(failure)),

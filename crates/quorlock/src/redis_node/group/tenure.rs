@@ -116,6 +116,11 @@ impl Confirmations {
         }
     }
 
+    /// Like [`since`](Self::since), but waits for a roll call that is merely overdue.
+    pub(crate) fn finished_since(&self, asked: Instant) -> Option<Result<Primary, Failure>> {
+        self.since(asked).filter(|outcome| outcome.is_ok() || !self.is_overdue)
+    }
+
     /// Returns what the most recent successful roll call confirmed.
     pub(crate) fn primary(&self) -> Option<&Primary> {
         self.confirmed.as_ref().map(|(_, primary)| primary)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::error::NodeErrorKind;
-use crate::quorum::node::{CONNECT_TIMEOUT, LONGEST_CONNECT, Urgency};
+use crate::quorum::node::{CONNECT_TIMEOUT, Urgency};
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::checks::LatestCheck;
 use crate::redis_node::core::connection::Connection;
@@ -123,11 +123,9 @@ impl Monitor {
 
     /// Tells the connection task if a check gets no replies. That task only times lock requests.
     async fn watch_for_silence(&self) -> Infallible {
-        // A check that travels with a request must not give up on a slow node before that request does.
-        let timeout = if self.node.is_idle() { CONNECT_TIMEOUT } else { LONGEST_CONNECT };
         loop {
             let before = self.node.replies();
-            self.node.sleep(timeout).await;
+            self.node.sleep(CONNECT_TIMEOUT).await;
             if self.node.replies() == before {
                 self.node.suspect();
             }
