@@ -66,9 +66,8 @@ async fn measure_case(case: &Case, contender: Name, baseline: Option<&Path>) -> 
 async fn measure_on_redis(case: &Case, program: &Path, contender: Name) -> Measured {
     let cluster = start(case).await?;
     cluster.bootstrap("", case.max_ttl).await?;
-    for node in cluster.nodes().iter().filter(|_| case.may_evict) {
-        node.command(&["CONFIG", "SET", "maxmemory", "1gb"]).await?;
-        node.command(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]).await?;
+    for node in cluster.nodes() {
+        servers::limit_memory(node, case.memory).await?;
     }
     let mut child = ChildProcess::start(program, &job(case, contender, cluster.urls()))?;
     child.line(READY).await?;

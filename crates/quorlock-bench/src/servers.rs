@@ -1,10 +1,11 @@
-//! Reads the servers' command counts and CPU time from `INFO`.
+//! Limits the servers' memory, and reads their command counts and CPU time from `INFO`.
 
 use std::collections::BTreeMap;
 
 use quorlock_testkit::Node;
 
 use crate::Outcome;
+use crate::workload::Memory;
 
 /// The commands that are attributed to the benchmark itself, and not to a contender.
 const BENCHMARK_COMMANDS: [&str; 3] = ["info", "ping", "config|resetstat"];
@@ -17,6 +18,30 @@ const SCRIPT_COMMANDS: &[&str] = &[
     "zadd", "zcard", "zcount", "zrange", "zrank", "zrem", "zremrangebyrank", "zremrangebyscore",
     "zscore", "publish",
 ];
+
+/// Writes 20 MB of cached pages.
+const FILL: &str =
+    "for i = 1, 20000 do redis.call('SET', 'page:' .. i, string.rep('x', 1000), 'EX', 3600) end";
+/// Records that clients began to keep copies of their locks an hour ago, which skips the quarantine.
+const START_COPIES: &str = "local now = redis.call('TIME')[1] * 1000 \
+    redis.call('ZADD', 'quorlock:queue::copies', 3600000 - now, '') \
+    redis.call('SET', 'quorlock:queue::evictions', string.format('01 %.0f', now))";
+
+/// Gives a bootstrapped node its memory limit.
+pub(crate) async fn limit_memory(node: &Node, memory: Memory) -> Outcome {
+    let limit = match memory {
+        Memory::Unlimited => return Ok(()),
+        Memory::MayEvict => "1gb",
+        Memory::Full => {
+            node.command(&["EVAL", FILL, "0"]).await?;
+            node.command(&["EVAL", START_COPIES, "0"]).await?;
+            "16mb"
+        }
+    };
+    node.command(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]).await?;
+    node.command(&["CONFIG", "SET", "maxmemory", limit]).await?;
+    Ok(())
+}
 
 /// A snapshot of command counts and CPU time, summed over several servers.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -69,6 +69,16 @@ pub(crate) enum Fault {
     Restarted,
 }
 
+/// How the nodes limit their memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Memory {
+    Unlimited,
+    /// The nodes have a cloud's default eviction policy, but never reach their limit.
+    MayEvict,
+    /// The nodes have that policy, and a cache has filled them long ago.
+    Full,
+}
+
 /// A load and the conditions under which every contender runs it.
 #[derive(Clone, Debug)]
 pub(crate) struct Case {
@@ -83,8 +93,7 @@ pub(crate) struct Case {
     /// The number of cores that each node may use. Nodes with a quota run in containers, without a
     /// proxy.
     pub(crate) cpu_quota: Option<f64>,
-    /// Whether the nodes have a cloud's default eviction policy. They never reach their memory limit.
-    pub(crate) may_evict: bool,
+    pub(crate) memory: Memory,
     /// The round-trip delay that a proxy adds for each node. If it is zero, no proxy is used.
     pub(crate) round_trip: Duration,
     /// The node that is [much further away](crate::network::SLOW_ROUND_TRIP) than the others, from
@@ -115,7 +124,7 @@ impl Case {
             nodes: NODES,
             group: None,
             cpu_quota: None,
-            may_evict: false,
+            memory: Memory::Unlimited,
             round_trip: Duration::ZERO,
             slow_node: None,
             default_retry: false,
@@ -271,7 +280,8 @@ fn single(scale: Scale) -> Vec<Case> {
     for tasks in [1, 64] {
         cases.extend([
             case(Call::Lock, tasks, ", tracking", ""),
-            Case { may_evict: true, ..case(Call::Lock, tasks, ", may evict", "") },
+            Case { memory: Memory::MayEvict, ..case(Call::Lock, tasks, ", may evict", "") },
+            Case { memory: Memory::Full, ..case(Call::Lock, tasks, ", full cache", "") },
             case(Call::Denied, tasks, ", denied", ""),
             case(Call::Read, tasks, ", read lock", ""),
         ]);
