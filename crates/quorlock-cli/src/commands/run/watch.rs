@@ -10,12 +10,12 @@ use quorlock::seam::cli::job::MIN_VALIDITY;
 use rustix::process::{Pid, Signal, setsid};
 use tokio::time::sleep;
 
-use crate::commands::run::RunArgs;
 use crate::commands::run::command::Children;
 use crate::commands::run::link::{Notice, Report};
 use crate::commands::run::listener::{Listener, SignalEvent};
 use crate::commands::run::lock::Lock;
 use crate::commands::run::shutdown::{Cause, CommandExit, OrphanPolicy, ShutdownState, Step};
+use crate::commands::run::state::Run;
 use crate::commands::run::stopping::{Delivery, Relay, Sender, StopState};
 use crate::output::print::say;
 use crate::unix::signals::{
@@ -35,7 +35,7 @@ const NESTED_REAP_DELAY: Duration = Duration::from_millis(500);
 const MAX_NAMED: usize = 3;
 
 struct Watch<'a> {
-    args: &'a RunArgs,
+    run: &'a Run,
     lock: &'a mut Lock,
     listener: &'a mut Listener,
     children: Children,
@@ -60,7 +60,7 @@ struct Watch<'a> {
 pub(crate) async fn run(
     children: Children,
     stdin: OwnedFd,
-    args: &RunArgs,
+    run: &Run,
     lock: &mut Lock,
     listener: &mut Listener,
 ) -> io::Result<ShutdownState> {
@@ -73,24 +73,24 @@ pub(crate) async fn run(
     // Install the handler before the command starts. The caller may have ignored SIGCHLD, in which
     // case the kernel would discard the exit status.
     let mut child = child_events()?;
-    let mut shutdown = ShutdownState::new(boot_time(), validity, args.max_hold);
+    let mut shutdown = ShutdownState::new(boot_time(), validity, run.options.max_hold);
     lock.publish();
     listener.report(Report::Started { command: children.tree.command.as_raw_pid() });
-    shutdown.waits_for_all = args.wait_for_group;
+    shutdown.waits_for_all = run.options.wait_for_group;
     let mut watch = Watch {
-        args,
+        run,
         lock,
         listener,
         children,
         shutdown,
-        stop: StopState::new(args.run.run_id().is_some()),
+        stop: StopState::new(run.current.run_id().is_some()),
         relay: Relay::default(),
         has_left_group: false,
         is_own_group_suspended: false,
         reap_at: None,
     };
     watch.catch_up();
-    if let Err(error) = watch.children.start(stdin, args, watch.lock) {
+    if let Err(error) = watch.children.start(stdin, run, watch.lock) {
         watch.listener.report(Report::NeverRan);
         return Err(error);
     }
@@ -176,7 +176,7 @@ impl Watch<'_> {
         self.forward_due(Duration::MAX);
         self.shutdown.command = Some(exit);
         match exit {
-            CommandExit::Exited(code) if self.args.success_codes.contains(&code) => {
+            CommandExit::Exited(code) if self.run.options.success_codes.contains(&code) => {
                 self.stop.command_exited(CommandExit::Exited(0), now);
             }
             exit => self.stop.command_exited(exit, now),
@@ -216,7 +216,7 @@ impl Watch<'_> {
     fn explain_wait(&self) {
         let tree = self.children.tree;
         let orphans = tree.orphans();
-        if orphans.is_empty() || self.stop.has_succeeded() && !self.args.shows_notices() {
+        if orphans.is_empty() || self.stop.has_succeeded() && !self.run.options.shows_notices() {
             return;
         }
         let names: Vec<_> = orphans.iter().take(MAX_NAMED).map(|pid| tree.describe(*pid)).collect();
@@ -233,7 +233,7 @@ impl Watch<'_> {
         };
         say(format_args!(
             "waiting: the command has exited, but quorlock still holds {} for {names}{outlook}",
-            self.args.quoted_names()
+            self.run.quoted_names()
         ));
     }
 
@@ -281,7 +281,7 @@ impl Watch<'_> {
         self.stop.record(delivery, now);
         if delivery.sender == Sender::Job {
             self.listener.expect_echo(received);
-            if self.args.is_nested && TERMINATION_SIGNALS.contains(&delivery.signal) {
+            if self.run.is_nested && TERMINATION_SIGNALS.contains(&delivery.signal) {
                 self.reap_at.get_or_insert(now + NESTED_REAP_DELAY);
             }
         }

@@ -1,0 +1,135 @@
+//! Acquires the lock of a run, with the timeouts that its options give.
+//!
+//! The library does all the waiting: `claim` repeats the lock request during a quarantine, and the
+//! request retries until the lock is free.
+
+use std::time::{Duration, Instant};
+
+use quorlock::seam::cli::job::{Claim, LOOKUP_INTERVAL, Policy, Stage, Steps, claim};
+use quorlock::seam::cli::{NodeTimeout, with_node_timeout};
+use quorlock::{Error, LockRequest, Redlock};
+use tokio::time::timeout;
+
+use crate::commands::run::lock::Granted;
+use crate::commands::run::state::Run;
+use crate::config::set_some;
+use crate::failure::{Code, Failure, describe};
+use crate::output::print::say;
+
+const UNREADABLE: &str = "cannot read the completion record";
+
+/// Acquires the lock, unless this is a run-once job that has already succeeded.
+///
+/// `--wait-for-nodes` applies while there is no quorum, and `--wait` or `--no-wait` applies while
+/// another client holds the lock.
+///
+/// # Cancel safety
+///
+/// This function is cancel safe. Dropping the future leaves no keys on the nodes.
+pub(crate) async fn acquire(redlock: &Redlock, run: &Run) -> Result<Granted, Failure> {
+    let wait = run.options.wait.limit();
+    let mut policy = Policy::for_cli(
+        run.node_timeout().unwrap_or_default(),
+        run.options.wait_for_nodes.or(wait),
+    );
+    if run.options.wait_for_nodes.is_none() {
+        policy.wait_for_quarantines(wait.is_none() && !run.options.once.is_set());
+    }
+    let mut steps = CommandSteps {
+        redlock,
+        run,
+        lookup_time: Duration::ZERO,
+        first_grant: None,
+        fencing_token: None,
+    };
+    match claim(redlock, &mut steps, &mut policy).await {
+        Ok(Claim::Granted(guard)) => Ok((guard, steps.fencing_token)),
+        Ok(Claim::Skipped(outcome)) => Err(outcome),
+        Err(error) if policy.has_given_up_lookups() => {
+            let message = format!("{}: {UNREADABLE}: {}", run.subject(), describe(&error));
+            Err(Failure::new(Code::of(&error), message))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The steps with which `quorlock run` claims a run. Only a run-once job looks for a completion record.
+struct CommandSteps<'a> {
+    redlock: &'a Redlock,
+    run: &'a Run,
+    /// How long the lookup before the lock request has waited for the nodes.
+    lookup_time: Duration,
+    /// When the lock was first acquired. All later requests share one wait timeout.
+    first_grant: Option<Instant>,
+    /// The token of the lock that was acquired last.
+    fencing_token: Option<u64>,
+}
+
+impl CommandSteps<'_> {
+    fn request(&self) -> LockRequest {
+        let Self { redlock, run, .. } = self;
+        let request = match <[_; 1]>::try_from(run.options.locks()) {
+            Ok([names]) => redlock.lock(names),
+            Err(locks) => redlock.any_of(locks),
+        };
+        let waited = self.first_grant.map(|at| at.elapsed()).unwrap_or_default();
+        let wait_for = run.options.wait.limit().map(|limit| limit.saturating_sub(waited));
+        let node_timeout =
+            run.node_timeout().map(|limit| NodeTimeout { limit, used: self.lookup_time });
+        let request = set_some(request, wait_for, LockRequest::wait_for);
+        let request = set_some(request, node_timeout, with_node_timeout);
+        set_some(request, run.options.hold_at_least, LockRequest::hold_at_least)
+    }
+}
+
+impl Steps for CommandSteps<'_> {
+    type Skip = Failure;
+
+    async fn look_up(&mut self, stage: Stage) -> Result<Option<Failure>, Error> {
+        if !self.run.options.once.is_set() {
+            return Ok(None);
+        }
+        let lookup = reason_to_skip(self.redlock, self.run);
+        let clock_check = self.run.options.once.check_clock(self.redlock);
+        if stage == Stage::UnderLock {
+            // The nodes may have been unavailable until now, so check the clock again.
+            let (found, clock) = tokio::join!(biased; lookup, clock_check);
+            return clock.and(found);
+        }
+        let started = Instant::now();
+        let limit = self.run.node_timeout().unwrap_or_default().max(LOOKUP_INTERVAL);
+        let found = timeout(limit, lookup).await;
+        self.lookup_time = started.elapsed();
+        let Ok(found) = found else { return Ok(None) };
+        let skip = found?;
+        // The lookup has connected to the nodes. Its result means nothing if the clock is wrong.
+        clock_check.await?;
+        Ok(skip)
+    }
+
+    async fn acquire(&mut self) -> Result<Claim<Failure>, Error> {
+        let guard = if self.run.options.fenced {
+            let guard = self.request().fenced().await?;
+            self.fencing_token = Some(guard.fencing_token().get());
+            guard.into()
+        } else {
+            self.request().await?
+        };
+        self.first_grant.get_or_insert_with(Instant::now);
+        Ok(Claim::Granted(guard))
+    }
+
+    fn report_failing_lookups(&mut self, error: &Error) {
+        let subject = self.run.subject();
+        say(format_args!("{subject}: {UNREADABLE}, and will try again: {}", describe(error)));
+    }
+}
+
+/// Returns the outcome if the run has a completion record, unless `--force` overrides it. The lookup
+/// is made in either case, because it also validates the run ID.
+pub(crate) async fn reason_to_skip(redlock: &Redlock, run: &Run) -> Result<Option<Failure>, Error> {
+    let completion = run.current.completion(redlock, &run.options.names).await?;
+    let skip =
+        run.current.skip(&completion, &run.quoted_names(), &run.command, run.options.verbose);
+    Ok(skip.filter(|_| !run.options.force))
+}
