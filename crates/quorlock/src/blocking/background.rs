@@ -11,8 +11,8 @@ use futures::stream::FuturesUnordered;
 use tokio::runtime::Handle;
 
 use crate::handle::Redlock;
-use crate::runtime::clock::Spawner;
 use crate::runtime::own_thread::RuntimeThread;
+use crate::runtime::spawner::Spawner;
 
 /// The longest wait for replies. A slower node has still been sent the release by then.
 const MAX_WAIT: Duration = Duration::from_millis(500);

@@ -19,7 +19,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-use crate::runtime::clock::{Spawner, SystemClock};
+use crate::runtime::clock::SystemClock;
+use crate::runtime::spawner::Spawner;
 use crate::runtime::stand_in::StandIn;
 use crate::runtime::{ServingProcess, lock, opaque_debug};
 
@@ -205,7 +206,7 @@ mod tests {
     use std::sync::{Barrier, mpsc};
 
     use super::*;
-    use crate::runtime::clock::TokioSpawner;
+    use crate::runtime::spawner::TokioSpawner;
     use crate::runtime::stand_in;
 
     #[test]

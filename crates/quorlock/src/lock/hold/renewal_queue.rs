@@ -373,7 +373,8 @@ mod tests {
     use crate::quorum::spec::LockSpec;
     use crate::quorum::validity::Validity;
     use crate::runtime::Entropy;
-    use crate::runtime::clock::{Clock, SystemClock, TokioSpawner};
+    use crate::runtime::clock::{Clock, SystemClock};
+    use crate::runtime::spawner::TokioSpawner;
 
     const MS: Duration = Duration::from_millis(1);
 

@@ -6,8 +6,9 @@ use std::time::Instant;
 
 use crate::observe::Event;
 use crate::observe::tracing::repeats::{FIRST_DELAY, Line, Repeats};
-use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner, saturating_add};
+use crate::runtime::clock::{Clock, SystemClock, saturating_add};
 use crate::runtime::lock;
+use crate::runtime::spawner::{Spawner, TokioSpawner};
 
 /// The table is global because `TracingObserver` has no fields. Its key is the address of a node's
 /// name, so that handles do not withhold each other's events. The stored events contain that name,

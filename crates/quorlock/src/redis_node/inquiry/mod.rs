@@ -31,8 +31,8 @@ use crate::redis_node::wire::in_flight::NodePipeline;
 #[cfg(feature = "schedule")]
 use crate::redis_node::wire::login::Handshake;
 use crate::resources::Name;
-use crate::runtime::clock::Spawner;
 use crate::runtime::lock;
+use crate::runtime::spawner::Spawner;
 
 /// Sends inquiries to one node.
 pub(crate) struct Inquirer {

@@ -11,7 +11,8 @@ use redis::RedisConnectionInfo;
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::LONGEST_CONNECT;
-use crate::runtime::clock::{Clock, Spawner, sleep};
+use crate::runtime::clock::{Clock, sleep};
+use crate::runtime::spawner::Spawner;
 use crate::runtime::{lock, stand_in};
 
 /// How long a call of the callback may take before another is made, in case the first one is stuck.

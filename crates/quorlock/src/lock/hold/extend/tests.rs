@@ -142,9 +142,9 @@ mod repair {
     use crate::observe::Observer;
     use crate::quorum::verdict::NodeSet;
     use crate::runtime::clock::Clock;
-    use crate::runtime::clock::Spawner;
     use crate::runtime::clock::SystemClock;
     use crate::runtime::lock;
+    use crate::runtime::spawner::Spawner;
     use futures::future::BoxFuture;
     use std::sync::Mutex;
     use std::time::Duration;

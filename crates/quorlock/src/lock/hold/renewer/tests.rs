@@ -18,7 +18,8 @@ use crate::quorum::spec::LockSpec;
 use crate::quorum::validity::Validity;
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::Entropy;
-use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
+use crate::runtime::clock::{Clock, SystemClock};
+use crate::runtime::spawner::{Spawner, TokioSpawner};
 
 use super::*;
 
