@@ -54,6 +54,16 @@ async fn g1_renewals_keep_their_copies_while_node_checks_fail() {
     assert!(guard.is_valid() && other.try_lock("a").await.is_err());
 }
 
+/// The client that has removed the mark may also have forced the lock's release.
+#[tokio::test(start_paused = true)]
+async fn g4_a_lock_is_not_restored_while_another_client_keeps_no_copies() {
+    let caches = cache_with_copies().await;
+    let guard = caches.client().lock("a").await.unwrap();
+    caches.0[0].run(&["SET", KEY, "1 1700000150000"]);
+    caches.0[0].run(&["DEL", "a"]);
+    assert!(matches!(guard.extend().await, Err(Error::Lost { .. })));
+}
+
 #[tokio::test(start_paused = true)]
 async fn g4_no_copy_outlasts_its_lock() {
     let caches = cache_with_copies().await;
