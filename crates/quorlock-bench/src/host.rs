@@ -13,7 +13,7 @@ use crate::child::{ChildProcess, Measured};
 use crate::contender::{Name, Settings};
 use crate::load::{Job, Load, ideal};
 use crate::rivals::{Rival, RivalServers};
-use crate::servers::{ServerStats, commandstats};
+use crate::servers::{ServerStats, commandstats, limit_memory};
 use crate::stage::{DONE, READY, one_line};
 use crate::stats::{Figures, note, ratio};
 use crate::workload::{Case, Fault};
@@ -67,7 +67,7 @@ async fn measure_on_redis(case: &Case, program: &Path, contender: Name) -> Measu
     let cluster = start(case).await?;
     cluster.bootstrap("", case.max_ttl).await?;
     for node in cluster.nodes() {
-        servers::limit_memory(node, case.memory).await?;
+        limit_memory(node, case.memory).await?;
     }
     let mut child = ChildProcess::start(program, &job(case, contender, cluster.urls()))?;
     child.line(READY).await?;

@@ -5,7 +5,16 @@ use std::collections::BTreeMap;
 use quorlock_testkit::Node;
 
 use crate::Outcome;
-use crate::workload::Memory;
+
+/// How the nodes limit their memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Memory {
+    Unlimited,
+    /// The nodes have a cloud's default eviction policy, but never reach their limit.
+    MayEvict,
+    /// The nodes have that policy, and a cache has filled them long ago.
+    Full,
+}
 
 /// The commands that are attributed to the benchmark itself, and not to a contender.
 const BENCHMARK_COMMANDS: [&str; 3] = ["info", "ping", "config|resetstat"];

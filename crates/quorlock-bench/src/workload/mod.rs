@@ -11,6 +11,7 @@ use quorlock_testkit::group::Topology;
 
 use crate::contender::Name;
 use crate::load::{Arrivals, Call, Competition, Load, LockKind};
+use crate::servers::Memory;
 
 /// The customary size of a Redlock deployment.
 const NODES: usize = 5;
@@ -67,16 +68,6 @@ pub(crate) enum Fault {
     Dead(usize),
     /// One node crashes during the measurement, and restarts without its data shortly afterwards.
     Restarted,
-}
-
-/// How the nodes limit their memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Memory {
-    Unlimited,
-    /// The nodes have a cloud's default eviction policy, but never reach their limit.
-    MayEvict,
-    /// The nodes have that policy, and a cache has filled them long ago.
-    Full,
 }
 
 /// A load and the conditions under which every contender runs it.
