@@ -28,6 +28,9 @@ pub(crate) struct LockSpec {
 impl LockSpec {
     /// Returns how long the nodes keep the keys if the lock is neither renewed nor released.
     pub(crate) fn key_ttl(&self) -> Duration {
+        if self.hold_at_least.is_zero() {
+            return self.validity.ttl();
+        }
         self.validity.ttl().max(self.ttl_for(self.hold_at_least))
     }
 
@@ -58,16 +61,13 @@ impl LockSpec {
             Verb::Extend | Verb::Repair => self.fencing.token(),
             _ => None,
         };
+        let is_capped = self.hold_at_least > self.max_ttl && verb.is_release();
         NodeRequest {
             verb,
             access: self.access,
             keys: self.keys.clone(),
             lock_value: Arc::clone(lock_value),
-            ttl: if verb.is_release() {
-                self.key_ttl().min(self.longest_ttl())
-            } else {
-                self.key_ttl()
-            },
+            ttl: if is_capped { self.longest_ttl() } else { self.key_ttl() },
             fence: lift.map(|token| Fence::Lift(token.get())),
             time_limit: self.time_limit,
             asked,

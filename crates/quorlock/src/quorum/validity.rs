@@ -108,6 +108,7 @@ impl Validity {
     }
 
     /// Returns the time between the [notice](Self::notice) and the deadline.
+    #[inline]
     pub(crate) fn notice_margin(self) -> Duration {
         NOTICE_FLOOR.max(self.ttl / 100).min(self.length() / 2)
     }

@@ -135,6 +135,15 @@ impl NodeSet {
         self.0 & 1 << index != 0
     }
 
+    /// Returns the indices of the members in ascending order.
+    pub(crate) fn iter(mut self) -> impl Iterator<Item = usize> {
+        std::iter::from_fn(move || {
+            let first = (!self.is_empty()).then_some(self.0.trailing_zeros() as usize)?;
+            self = self.without(first);
+            Some(first)
+        })
+    }
+
     pub(crate) fn len(self) -> usize {
         self.0.count_ones() as usize
     }

@@ -82,10 +82,11 @@ pub(crate) fn or_check<F: Future>(
 
 /// The part of a timer or socket through which a stand-in wakes it.
 #[derive(Default)]
-pub(crate) struct Wait(Option<Box<Entry>>);
+pub(crate) struct Wait(Option<Entry>);
 
 impl Wait {
     /// Records that the runtime has returned `Pending`, and returns whether a stand-in is polling.
+    #[inline]
     pub(crate) fn must_check(&mut self, cx: &Context<'_>) -> bool {
         let register = |stand_in: &Arc<StandIn>| {
             if !self.0.as_ref().is_some_and(|entry| entry.waker.will_wake(cx.waker())) {
@@ -95,7 +96,7 @@ impl Wait {
                 drop(waits);
                 let entry =
                     Entry { stand_in: Arc::clone(stand_in), key, waker: cx.waker().clone() };
-                self.0 = Some(Box::new(entry));
+                self.0 = Some(entry);
             }
             stand_in.is_polling.load(Ordering::Relaxed)
         };

@@ -45,6 +45,7 @@ impl Connection {
     }
 
     /// Returns why no new lock may be acquired on this connection now, if a sentinel objects.
+    #[inline]
     pub(super) fn objection(&self) -> Option<Failure> {
         self.gate.as_ref()?.objection()
     }
