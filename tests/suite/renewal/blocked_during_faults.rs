@@ -59,13 +59,14 @@ async fn g5_a_blocked_holder_replaces_a_closed_or_silent_connection() {
             // This leaves a gap in the old connection.
             let sent = proxy.requests();
             eventually("a request is sent", async || proxy.requests() > sent).await;
+            sleep(Duration::from_millis(100)).await;
             proxy.repair();
             sleep(OUTLAST).await;
         };
         hold_while_blocked(Redlock::builder([proxy.url()]), meanwhile).await.unwrap();
         assert!(proxy.accepted() > 1);
     };
-    tokio::join!(check(|proxy| proxy.reset()), check(|proxy| proxy.drop_replies()));
+    tokio::join!(check(|proxy| proxy.reset()), check(|proxy| proxy.drop_requests()));
 }
 
 #[cfg(unix)]
