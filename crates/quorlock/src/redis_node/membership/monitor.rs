@@ -14,7 +14,7 @@ use crate::redis_node::core::eligibility::{NodeCheck, RECHECK};
 use crate::redis_node::core::session::OwnRecord;
 use crate::redis_node::group::Group;
 use crate::redis_node::membership::quarantine::{CheckReason, Checker, EVICTION_RECHECK};
-use crate::redis_node::protocol::values::words;
+use crate::redis_node::protocol::values::{info_field, info_number, read, words};
 use crate::runtime::clock::saturating_add;
 
 /// The interval at which a membership record that may be evicted is read.
@@ -98,6 +98,7 @@ impl Monitor {
                 biased;
                 () = connection.invalidations.check_needed() => {}
                 () = node.sleep_until(due) => {}
+                () = self.may_have_evicted(connection) => {}
                 () = self.lock_is_at_risk(), if latest.may_have_successor => {}
                 never = self.watch_quarantined_group() => match never {},
                 never = self.keep_record_in_use(connection), if latest.may_evict_record => match never {},
@@ -110,6 +111,24 @@ impl Monitor {
             if node.reason_to_leave().is_some() {
                 self.wait_briefly_for_replies().await;
                 return NodeErrorKind::Disconnected;
+            }
+        }
+    }
+
+    /// Reads the eviction settings whenever a request finds the check overdue, and resolves unless the
+    /// server still cannot evict. A whole check would start a quarantine after each `redis-cli --rdb`.
+    async fn may_have_evicted(&self, connection: &Connection) {
+        loop {
+            connection.invalidations.policy_check_needed.notified().await;
+            let repeat_at = saturating_add(self.node.clock.now(), EVICTION_RECHECK);
+            let commands = [words(&["INFO", "memory"]), words(&["INFO", "stats"])];
+            let replies = connection.pipeline.ask_all(&commands).await;
+            let info: String = replies.iter().filter_map(read::<String>).collect();
+            let [limit, policy] = ["maxmemory", "maxmemory_policy"].map(|it| info_field(&info, it));
+            let cannot_evict = limit == Some("0") || policy == Some("noeviction");
+            let count = info_number(&info, "evicted_keys").filter(|_| cannot_evict);
+            if !count.is_some_and(|count| self.node.prolong_check(connection, count, repeat_at)) {
+                return;
             }
         }
     }
