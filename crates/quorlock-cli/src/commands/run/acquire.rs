@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use quorlock::seam::cli::job::{Claim, LOOKUP_INTERVAL, Policy, Stage, Steps, claim};
-use quorlock::seam::cli::{NodeTimeout, with_node_timeout};
+use quorlock::seam::cli::with_node_timeout;
 use quorlock::{Error, LockRequest, Redlock};
 use tokio::time::timeout;
 
@@ -66,19 +66,25 @@ struct CommandSteps<'a> {
 }
 
 impl CommandSteps<'_> {
-    fn request(&self) -> LockRequest {
-        let Self { redlock, run, .. } = self;
-        let request = match <[_; 1]>::try_from(run.options.locks()) {
-            Ok([names]) => redlock.lock(names),
-            Err(locks) => redlock.any_of(locks),
+    async fn request(&mut self, wait_for: Option<Duration>) -> Result<Claim<Failure>, Error> {
+        let options = &self.run.options;
+        let request = match <[_; 1]>::try_from(options.locks()) {
+            Ok([names]) => self.redlock.lock(names),
+            Err(locks) => self.redlock.any_of(locks),
         };
-        let waited = self.first_grant.map(|at| at.elapsed()).unwrap_or_default();
-        let wait_for = run.options.wait.limit().map(|limit| limit.saturating_sub(waited));
-        let node_timeout =
-            run.node_timeout().map(|limit| NodeTimeout { limit, used: self.lookup_time });
-        let request = set_some(request, wait_for, LockRequest::wait_for);
+        let node_timeout = self.run.node_timeout().map(|it| it.saturating_sub(self.lookup_time));
         let request = set_some(request, node_timeout, with_node_timeout);
-        set_some(request, run.options.hold_at_least, LockRequest::hold_at_least)
+        let request = set_some(request, wait_for, LockRequest::wait_for);
+        let request = set_some(request, options.hold_at_least, LockRequest::hold_at_least);
+        let guard = if options.fenced {
+            let guard = request.fenced().await?;
+            self.fencing_token = Some(guard.fencing_token().get());
+            guard.into()
+        } else {
+            request.await?
+        };
+        self.first_grant.get_or_insert_with(Instant::now);
+        Ok(Claim::Granted(guard))
     }
 }
 
@@ -108,15 +114,18 @@ impl Steps for CommandSteps<'_> {
     }
 
     async fn acquire(&mut self) -> Result<Claim<Failure>, Error> {
-        let guard = if self.run.options.fenced {
-            let guard = self.request().fenced().await?;
-            self.fencing_token = Some(guard.fencing_token().get());
-            guard.into()
-        } else {
-            self.request().await?
-        };
-        self.first_grant.get_or_insert_with(Instant::now);
-        Ok(Claim::Granted(guard))
+        if self.run.options.once.is_set() {
+            match self.request(Some(Duration::ZERO)).await {
+                Err(Error::Held { .. }) => {}
+                result => return result,
+            }
+            // The nodes may have been unavailable during the first lookup.
+            if let Ok(Some(skip)) = self.look_up(Stage::BeforeLock).await {
+                return Ok(Claim::Skipped(skip));
+            }
+        }
+        let waited = self.first_grant.map(|at| at.elapsed()).unwrap_or_default();
+        self.request(self.run.options.wait.limit().map(|it| it.saturating_sub(waited))).await
     }
 
     fn report_failing_lookups(&mut self, error: &Error) {

@@ -136,3 +136,43 @@ fn a_change_between_a_held_lock_and_an_outage() {
 fn a_change_between_a_held_lock_and_a_quarantine() {
     std::thread::scope(|scope| (5..7).for_each(|column| _ = scope.spawn(move || check(column))));
 }
+
+#[test]
+fn an_outage_does_not_use_up_the_wait_for_the_holder() {
+    let nodes = Nodes::with(1, "").with_default_timeout();
+    nodes.query(&["SET", "a", "x", "EX", "600"]);
+    nodes.freeze_only(&[0]);
+    let row = ("run -w 12s --wait-for-nodes 5m", ["--"; 7]);
+    let mut rows = vec![start(&nodes, &row, 0, "a")];
+    outlast(Outage, &mut rows);
+    nodes.freeze_only(&[]);
+    outlast(Held, &mut rows);
+}
+
+#[test]
+fn an_outage_does_not_end_the_wait_for_a_quarantine() {
+    let nodes = Nodes::with(1, "").with_default_timeout();
+    nodes.flush();
+    let run = Started::new(&mut nodes.shell("exec quorlock run -v a -- true 2>&1"));
+    assert!(run.line().contains("a quarantine is normal"));
+    nodes.freeze_only(&[0]);
+    let mut rows = vec![Row { name: "a".to_owned(), line: "run", process: run, rest: "--" }];
+    outlast(Outage, &mut rows);
+    outlast(Held, &mut rows);
+    nodes.freeze_only(&[]);
+}
+
+#[test]
+fn a_completed_run_is_skipped_after_an_outage_although_its_lock_is_held() {
+    let nodes = Nodes::with(1, "").with_default_timeout();
+    assert!(nodes.run(["--once", "1", "a", "--", "true"]).status().unwrap().success());
+    nodes.query(&["SET", "a", "x", "EX", "600"]);
+    nodes.freeze_only(&[0]);
+    let table = [("run --once 1", ["-"; 7]), ("run --once 1 -n", ["-"; 7])];
+    let mut rows = table.iter().map(|row| start(&nodes, row, 0, "a")).collect();
+    outlast(Outage, &mut rows);
+    nodes.freeze_only(&[]);
+    for row in &mut rows {
+        assert_eq!(row.process.wait().code(), Some(0), "{}", row.line);
+    }
+}

@@ -1,8 +1,10 @@
 //! Decides whether a call waits for a quarantine. Every rule about that belongs in [`time_to_wait`].
+//!
+//! A lock request asks first. If it gives up, the job or command that made the request asks again.
 
 use std::time::Duration;
 
-use crate::error::{Cause, Error, any_quarantined};
+use crate::error::{Cause, Error, NodeError, any_quarantined};
 
 /// The kind of call that has met a quarantine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +30,16 @@ pub(crate) struct Obstacle {
 }
 
 impl Obstacle {
+    /// Describes the quarantine that has caused some of an attempt's `failures`.
+    pub(crate) fn new(ends_in: Option<Duration>, failures: &[NodeError]) -> Self {
+        let has_cause = |cause| failures.iter().any(|it| it.failure().is_caused_by(cause));
+        Self {
+            ends_in,
+            changes_max_ttl: has_cause(&Cause::MaxTtlChanging),
+            is_after_failover: false,
+        }
+    }
+
     /// Returns the quarantine that `error` reports, if any.
     pub(crate) fn of(error: &Error) -> Option<Self> {
         let (ends_in, failures) = match error {
@@ -35,13 +47,7 @@ impl Obstacle {
             Error::NoQuorum { failures, .. } if any_quarantined(failures) => (None, failures),
             _ => return None,
         };
-        let changes_max_ttl =
-            failures.iter().any(|it| it.failure().is_caused_by(&Cause::MaxTtlChanging));
-        error.is_worth_retrying().then_some(Self {
-            ends_in,
-            changes_max_ttl,
-            is_after_failover: false,
-        })
+        error.is_worth_retrying().then(|| Self::new(ends_in, failures))
     }
 }
 
