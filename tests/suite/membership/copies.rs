@@ -234,6 +234,17 @@ async fn g1_a_key_of_a_client_without_copies_does_not_erase_an_evicted_lock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn g1_resuming_the_lease_of_a_client_without_copies_does_not_erase_an_evicted_lock() {
+    let caches = cache_with_copies().await;
+    let ignoring = caches.builder("?eviction=ignore").build().unwrap();
+    let _guard = caches.client().lock("a").ttl(MINUTE).without_auto_renew().await.unwrap();
+    caches.0[0].evict(|_| true);
+    let lease = ignoring.try_lock("a").await.unwrap().into_lease().unwrap();
+    caches.client().resume_lease(&lease).await.unwrap().release().await.unwrap();
+    assert!(matches!(caches.client().try_lock("a").await, Err(Error::Held { .. })));
+}
+
+#[tokio::test(start_paused = true)]
 async fn g4_a_release_removes_the_copy_of_a_displaced_lock() {
     let caches = cache_with_copies().await;
     let guard = caches.client().lock("a").await.unwrap();
