@@ -1,7 +1,8 @@
 //! Tests the copies that hide evictions from locks and jobs.
 
 use futures::future::try_join_all;
-use quorlock::{Error, JobOutcome};
+use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
+use quorlock::{Builder, Error, JobOutcome};
 use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, Reply};
 use tokio::time::sleep;
 
@@ -40,6 +41,28 @@ async fn g1_a_holder_that_is_not_notified_has_copies_before_the_quarantine_ends(
     assert!(caches.0[0].evict(|_| true).contains(&"a".into()));
     assert!(matches!(other.try_lock("a").await, Err(Error::Held { .. })));
     guard.extend().await.unwrap();
+}
+
+/// A holder of version 0.2.0 that connected before the memory limit was set checks the node again only
+/// if the membership record is rewritten.
+#[tokio::test(start_paused = true)]
+async fn g1_the_start_of_the_copies_notifies_all_clients_at_most_once_per_max_ttl() {
+    let caches = Caches::new(1);
+    let node = &caches.0[0];
+    let listener = caches.builder("?eviction=ignore").build().unwrap();
+    listener.connect().await.unwrap();
+    let checks = || node.log().iter().filter(|it| it.contains(" evictable ")).count();
+    for (pause, is_notified) in [(SECOND, true), (MINUTE - SECOND, false), (MINUTE, true)] {
+        sleep(pause).await;
+        // A client that keeps no copies has just recorded an eviction.
+        let record = "redis.call('SET', KEYS[1], '7 ' .. redis.call('TIME')[1] .. '000')";
+        node.run(&["EVAL", record, "1", KEY]);
+        evict_other_key(node);
+        let before = checks();
+        caches.connected(Path::InScript).await;
+        listener.try_lock("a").await.unwrap().release().await.unwrap();
+        assert_eq!(checks() > before, is_notified, "{pause:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -175,12 +198,29 @@ async fn a_deleted_record_stays_deleted_until_the_server_has_evicted_a_key() {
 
 #[tokio::test(start_paused = true)]
 async fn a_record_survives_an_eviction_that_a_restart_has_hidden() {
-    let caches = Caches::new(1);
-    assert_eq!(runs_job(&caches, "1").await, Some(true));
-    caches.0[0].evict(|_| true);
-    caches.0[0].crash_intact();
-    caches.0[0].restart().unwrap();
-    assert_eq!(runs_job(&caches, "1").await, Some(false));
+    let first_clients: [fn(&Caches) -> Builder; 4] = [
+        |caches| caches.builder(""),
+        |caches| caches.builder("?eviction=ignore"),
+        |caches| {
+            caches.0[0].set_eviction_policy("noeviction");
+            caches.builder("").durable_nodes()
+        },
+        |caches| {
+            caches.0[0].run(&["DEL", MEMBERSHIP_KEY_PREFIX]);
+            caches.builder("")
+        },
+    ];
+    let mut runs = Vec::new();
+    for first_client in first_clients {
+        let caches = Caches::new(1);
+        assert_eq!(runs_job(&caches, "1").await, Some(true));
+        caches.0[0].evict(|_| true);
+        caches.0[0].crash_intact();
+        caches.0[0].restart().unwrap();
+        first_client(&caches).build().unwrap().connect().await.unwrap();
+        runs.push(runs_job(&caches, "1").await);
+    }
+    assert_eq!(runs, [Some(false); 4]);
 }
 
 #[tokio::test(start_paused = true)]
