@@ -106,7 +106,7 @@ async fn each_call_waits_as_the_table_says() {
             for obstacles in sequences {
                 cells.push(outcome(kind, seconds.map(Duration::from_secs), obstacles).await);
             }
-            add(seconds.map_or(kind.to_owned(), |it| format!("{kind} {it}s")), cells);
+            add(seconds.map_or_else(|| kind.to_owned(), |it| format!("{kind} {it}s")), cells);
         }
     }
     expect![[r#"

@@ -67,7 +67,7 @@ impl Hold {
     }
 
     fn is_valid(&self) -> bool {
-        self.guard.as_ref().map_or(Instant::now() < self.until, Guard::is_valid)
+        self.guard.as_ref().map_or_else(|| Instant::now() < self.until, Guard::is_valid)
     }
 }
 
