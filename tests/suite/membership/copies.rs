@@ -164,13 +164,18 @@ async fn jobs_are_refused_while_the_server_may_be_evicting_the_copies() {
     }
 }
 
+/// Adds `count` copies to `set`, which expire after about a day, in the order of their names.
+fn add_records(node: &EmbeddedNode, set: &str, count: usize) {
+    let fill = "for i = 1, tonumber(ARGV[1]) do \
+        redis.call('ZADD', KEYS[1], 1700100000000 + i, '1:' .. i, 1700100000000 + i, '1:' .. i .. ' x') end";
+    node.run(&["EVAL", fill, "1", set, &count.to_string()]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_last_place_for_a_record_is_used_and_then_the_one_that_expires_first_is_dropped() {
     let caches = cache_with_copies().await;
     let node = &caches.0[0];
-    let fill = "for i = 1, 9998 do \
-        redis.call('ZADD', KEYS[1], 1700100000000 + i, '1:' .. i, 1700100000000 + i, '1:' .. i .. ' x') end";
-    node.run(&["EVAL", fill, "1", COPIES]);
+    add_records(node, COPIES, 9_998);
     // Locks do not count, however long they last.
     let _guard = caches.client().lock("a").await.unwrap();
     for (run_id, is_full, first) in [("1", false, 1), ("2", true, 1), ("3", true, 2)] {
@@ -182,6 +187,22 @@ async fn the_last_place_for_a_record_is_used_and_then_the_one_that_expires_first
             |number| node.run(&["ZSCORE", COPIES, &format!("1:{number}")]) != Reply::Nil;
         assert!(is_copied(first) && !is_copied(first - 1), "{run_id}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_histories_have_their_own_limited_room() {
+    let histories = "quorlock:queue::history-copies";
+    let caches = cache_with_copies().await;
+    let node = &caches.0[0];
+    add_records(node, histories, 10_000);
+    let redlock = caches.client();
+    let run = redlock.lock("job").with_history().run_job("1", async { Ok::<_, ()>(()) });
+    assert!(matches!(run.await, Ok(JobOutcome::Succeeded(()))));
+    redlock.close(SECOND).await.unwrap();
+    assert_ne!(node.run(&["ZSCORE", histories, "20:quorlock:history:job"]), Reply::Nil);
+    assert_eq!(node.run(&["ZCARD", histories]), Reply::Int(20_000));
+    // The other set has its start and one record.
+    assert_eq!(node.run(&["ZCARD", COPIES]), Reply::Int(3));
 }
 
 #[tokio::test(start_paused = true)]

@@ -122,6 +122,5 @@ async fn g1_every_call_has_the_same_result_as_on_a_server_that_loses_no_keys() {
         clients[0].redlock.try_lock("last").await.unwrap().release().await.unwrap();
     }
     let left = evicting.0[0].run(&["ZRANGE", COPIES, "0", "100000000000", "BYSCORE"]);
-    let Reply::Array(left) = left else { panic!("{left:?}") };
-    assert!(left.iter().all(|it| format!("{it:?}").contains("quorlock:history:")), "{left:?}");
+    assert_eq!(left, Reply::Array(Vec::new()));
 }

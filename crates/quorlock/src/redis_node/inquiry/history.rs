@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::join;
 use redis::{Cmd, Value};
 
-use crate::error::Cause;
+use crate::error::{Cause, Failure};
 use crate::quorum::history_store::{
     HistoryStore, JobKeys, PendingReply, ReadEntries, StoredEntry, WriteEntry,
 };
@@ -79,26 +79,12 @@ impl HistoryStore for Inquirer {
         let start = start.to_owned();
         Box::pin(async move {
             let mut keys = BTreeSet::new();
-            let Some(copies) = self.node.copies().filter(|it| it.has_evicted) else {
-                return Ok(keys);
-            };
-            // Count from the end, because the copies of locks come and go at the start.
-            let mut last = -1;
-            loop {
-                let mut command = redis::cmd("EVAL");
-                command.arg(COPIED_KEYS).arg(1).arg(copies.set_key()).arg(&start);
-                command.arg(last - MEMBERS_PER_PAGE + 1).arg(last);
-                let reply = queue(Arc::clone(&self), command, identity).await?;
-                let page: Vec<Vec<u8>> =
-                    redis::from_redis_value_ref(&reply).map_err(|_| unexpected(&reply))?;
-                let mut page = page.into_iter();
-                let is_full = page.next() == Some(MEMBERS_PER_PAGE.to_string().into_bytes());
-                keys.extend(page);
-                if !is_full {
-                    return Ok(keys);
+            if let Some(copies) = self.node.copies().filter(|it| it.has_evicted) {
+                for set in [copies.set_key(), copies.history_set_key()] {
+                    keys.extend(keys_in_set(&self, &set, &start).await?);
                 }
-                last -= MEMBERS_PER_PAGE - PAGE_OVERLAP;
             }
+            Ok(keys)
         })
     }
 
@@ -122,6 +108,28 @@ impl HistoryStore for Inquirer {
             };
             redis::from_redis_value_ref(&reply).map_err(|_| unexpected(&reply))
         })
+    }
+}
+
+/// Returns the keys that begin with `start` and have a copy in `set`.
+async fn keys_in_set(inquirer: &Inquirer, set: &str, start: &str) -> Result<Vec<Vec<u8>>, Failure> {
+    let mut keys = Vec::new();
+    // Count from the end, because the copies of locks come and go at the start.
+    let mut last = -1;
+    loop {
+        let mut command = redis::cmd("EVAL");
+        command.arg(COPIED_KEYS).arg(1).arg(set).arg(start);
+        command.arg(last - MEMBERS_PER_PAGE + 1).arg(last);
+        let reply = inquirer.ask_primary(command).await?;
+        let page: Vec<Vec<u8>> =
+            redis::from_redis_value_ref(&reply).map_err(|_| unexpected(&reply))?;
+        let mut page = page.into_iter();
+        let is_full = page.next() == Some(MEMBERS_PER_PAGE.to_string().into_bytes());
+        keys.extend(page);
+        if !is_full {
+            return Ok(keys);
+        }
+        last -= MEMBERS_PER_PAGE - PAGE_OVERLAP;
     }
 }
 

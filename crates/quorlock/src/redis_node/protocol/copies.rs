@@ -23,7 +23,7 @@ pub(crate) static LOCK_SCRIPTS: LazyLock<BTreeMap<&[u8], (String, String)>> = La
     wrapped
 });
 
-/// The sorted set in which clients keep copies of their keys.
+/// The sorted sets in which clients keep copies of their keys.
 ///
 /// The records and histories of jobs have copies as soon as a server may evict keys. Locks have them
 /// from its first eviction on, and their acquires then need not compare the count of evicted keys.
@@ -42,6 +42,10 @@ pub(crate) struct Copies {
 impl Copies {
     pub(crate) fn set_key(&self) -> String {
         format!("{}:copies", self.base)
+    }
+
+    pub(crate) fn history_set_key(&self) -> String {
+        format!("{}:history-copies", self.base)
     }
 
     pub(crate) fn count_key(&self) -> String {

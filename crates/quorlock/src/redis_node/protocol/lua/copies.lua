@@ -51,7 +51,7 @@ for i = oldest[1] == '' and 3 or 1, #oldest, 2 do
 end
 
 -- Stores a copy, and returns whether that has worked.
-local function store(name, value, expiry, is_record)
+local function store(set, name, value, expiry, is_record)
   local score = is_record and expiry or expiry / 1000
   return type(call('ZADD', set, score, name, score, name .. ' ' .. value)) == 'number'
 end
@@ -62,7 +62,7 @@ if started and ARGV[1] == 'SET' then
   if not redis.call('ZRANK', set, name) then
     local reply = body()
     if reply then
-      store(name, own, now + ARGV[6])
+      store(set, name, own, now + ARGV[6])
     end
     return reply
   end
@@ -125,7 +125,7 @@ local function merge_readers(copy, expiry, value)
 end
 
 -- Removes a few copies of records that have expired, and the one that expires first if there are too many.
-local function limit_records()
+local function limit_records(set)
   local expired = redis.call('ZRANGE', set, FIRST_RECORD_SCORE, now, 'BYSCORE', 'LIMIT', 0, 4)
   if expired[1] then
     redis.call('ZREM', set, unpack(expired))
@@ -138,12 +138,12 @@ end
 
 -- Restores `key` if it was evicted. Returns what `update` needs, or nothing if the set cannot be read.
 local function restore(key, kind)
-  local name = name_of(key)
+  local name, set = name_of(key), kind == 'history' and base .. HISTORY_SET or set
   local rank = call('ZRANK', set, name)
   if type(rank) == 'table' then
     return nil
   end
-  local state = { key = key, kind = kind, name = name, value = read(key, kind) }
+  local state = { key = key, kind = kind, set = set, name = name, value = read(key, kind) }
   if not rank then
     return state
   end
@@ -184,7 +184,7 @@ local function is_outdated(state, value)
 end
 
 local function update(state)
-  local name, member, kind = state.name, state.member, state.kind
+  local set, name, member, kind = state.set, state.name, state.member, state.kind
   local value = read(state.key, kind)
   if role == 'release' and state.copy == own then
     -- This also applies if another key has displaced the lock.
@@ -198,14 +198,15 @@ local function update(state)
   end
   -- Redis 6.2 lets time pass during a script, and a copy must not expire before its key.
   local expiry = server_time() + (kind == 'fence' and math.min(ttl, COUNTER_TTL) or ttl)
-  if not store(name, value, expiry, kind == 'done') then
+  local is_record = kind == 'done' or kind == 'history'
+  if not store(set, name, value, expiry, is_record) then
     return
   end
   if member and member ~= name .. ' ' .. value then
     redis.call('ZREM', set, member)
   end
-  if kind == 'done' then
-    limit_records()
+  if is_record then
+    limit_records(set)
   end
 end
 

@@ -1,6 +1,6 @@
 -- Defines how copies of keys are stored. This is prepended to the scripts that use them.
 --
--- All copies are in one sorted set, which has no expiry. A `volatile-*` policy never evicts it, and
+-- The copies are in a sorted set, which has no expiry. A `volatile-*` policy never evicts it, and
 -- an `allkeys-*` policy evicts all of it or nothing.
 --
 -- A copy consists of the members `LENGTH:KEY` and `LENGTH:KEY VALUE`. Both have the copy's expiry as
@@ -12,6 +12,9 @@
 local FIRST_RECORD_SCORE = 1e11
 -- Records outlive their locks and could displace the cache, so only 10,000 of them have copies.
 local MAX_RECORD_MEMBERS = 20000
+-- The end of the key of a second set. Histories are stored in it like records, so that they are limited
+-- too, but never displace the copy of a record.
+local HISTORY_SET = ':history-copies'
 
 local function expiry_of_score(score)
   score = tonumber(score)
