@@ -63,8 +63,8 @@ pub fn all() -> Vec<Variant> {
         ),
         two_holders(
             "eviction-no-mark",
-            "`eviction-mixed`, but an acquire does not need the mark",
-            EvictionModel { needs_mark: false, ..MIXED },
+            "`eviction`, but an acquire does not need the mark",
+            EvictionModel { needs_mark: false, ..CORRECT },
         ),
         two_holders(
             "eviction-any-start",
