@@ -174,7 +174,7 @@ fn describe_delivery(what: Message, attempt: usize, node: &Node) -> String {
         },
         Message::Certify => format!(": counter is {}", node.counter),
         Message::Extend if exchange.extend == Extend::Missing => ": key is missing".to_owned(),
-        Message::Extend if exchange.repair > 0 => {
+        Message::Extend if exchange.repair > 0 && !node.holds(attempt) => {
             ": key is missing, reported after the round succeeded".to_owned()
         }
         Message::Extend => ": key is extended".to_owned(),

@@ -58,6 +58,6 @@ pub(super) fn long_holds() -> Vec<Variant> {
             world,
         )
         .with_rules(Rules { distrusts_long_keys: false, ..CORRECT })
-        .sized(Size::Medium),
+        .sized(Size::Long),
     ]
 }
