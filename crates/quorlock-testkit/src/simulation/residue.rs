@@ -21,6 +21,8 @@ pub(super) struct Leftover {
     pub(super) is_kill_refused: bool,
     /// Whether a crash or a returning server has restored the key.
     pub(super) is_restored: bool,
+    /// Whether the key has a copy that its release did not update, and expires during a quarantine.
+    pub(super) has_stale_copy: bool,
 }
 
 impl Leftover {
@@ -31,6 +33,7 @@ impl Leftover {
         }
         match self.release {
             Release::Executed if self.is_restored => Some(Exemption::RestoredKey),
+            Release::Executed if self.has_stale_copy => Some(Exemption::StaleCopy),
             Release::Executed if self.uses_hold_at_least => Some(Exemption::MinimumHold),
             // A client resends a rejected release until the key must have expired.
             Release::Rejected if self.has_outlived_its_ttl => Some(Exemption::RejectedRelease),
@@ -53,6 +56,7 @@ mod tests {
             has_outlived_its_ttl: true,
             is_kill_refused: true,
             is_restored: true,
+            has_stale_copy: true,
         };
         assert_eq!(leftover.exemption(), None);
     }
@@ -62,6 +66,7 @@ mod tests {
         let with = |release| Leftover { release, ..Leftover::default() };
         for (leftover, expected) in [
             (Leftover { is_restored: true, ..with(Release::Executed) }, Exemption::RestoredKey),
+            (Leftover { has_stale_copy: true, ..with(Release::Executed) }, Exemption::StaleCopy),
             (
                 Leftover { uses_hold_at_least: true, ..with(Release::Executed) },
                 Exemption::MinimumHold,
