@@ -29,7 +29,7 @@ jobs:
     # Warnings are errors here, so a new compiler must not change the result. The other jobs use
     # the latest stable release. Update this version when you fix a newer version's warnings.
     env:
-      RUSTUP_TOOLCHAIN: 1.95.0
+      RUSTUP_TOOLCHAIN: 1.100.1
     steps:
       - uses: actions/checkout@v6
       - name: Install Rust

@@ -3,8 +3,6 @@
 //! `scripted` provides witnesses that say whatever a test wants, for tests in paused time. `real`
 //! starts real servers. Without one, its tests report that they were skipped.
 
-#![expect(clippy::unwrap_used, reason = "the helpers in this directory are test code too")]
-
 mod failover;
 mod few_sentinels;
 mod maintenance;

@@ -107,7 +107,7 @@ fn no_dependency_needs_a_newer_compiler_than_the_library() {
     let packages = packages();
     let rust_version = |package: &Value| parse_version(text(package, "rust_version"));
     let msrv = rust_version(find(&packages, "quorlock"));
-    assert!(msrv >= [1, 89, 0], "the library should declare its rust-version: {msrv:?}");
+    assert!(msrv >= [1, 100, 0], "the library should declare its rust-version: {msrv:?}");
     let newer = packages.iter().filter(|package| rust_version(package) > msrv);
     assert_none(newer.map(|package| format!("{}: {}", name(package), package["rust_version"])));
 }

@@ -3,8 +3,6 @@
 //! tokio's budget lets 128 waits of a task finish per poll, and `join_all` then polls every ready call again.
 //! A batch therefore takes quadratic time if its waits count toward that budget.
 
-#![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
-
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;

@@ -1,7 +1,5 @@
 //! Tests that a fleet of handles recovers from a stall on servers with a finite capacity.
 
-#![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
-
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -2,8 +2,6 @@
 //!
 //! A fenced call may need more nodes than a plain call, and a short TTL needs faster nodes.
 
-#![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
-
 use std::time::Duration;
 
 use quorlock::{Error, Redlock};

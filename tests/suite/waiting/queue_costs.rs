@@ -5,8 +5,6 @@
 //! because it applies only to the retries within one handle. These tests count the work that causes
 //! such an overload.
 
-#![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,7 +1,5 @@
 //! Tests which calls of a backlog pause for longer before they retry, and what ends their pauses.
 
-#![expect(clippy::unwrap_used, reason = "the helpers in this file are test code too")]
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

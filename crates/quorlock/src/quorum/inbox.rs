@@ -51,7 +51,7 @@ enum Replies {
 }
 
 struct InboxState {
-    arrived: SmallVec<[(usize, Reply); USUAL_NODES]>,
+    arrived: SmallVec<(usize, Reply), USUAL_NODES>,
     /// The number of replies that have not arrived yet.
     outstanding: usize,
     /// Decides when to wake the waiting task, so that it is not woken for replies that cannot

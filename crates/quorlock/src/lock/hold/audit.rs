@@ -58,7 +58,7 @@ pub(crate) struct Baselines {
 }
 
 /// A baseline for each node, or `None` if the node has none.
-type PerNode = SmallVec<[Option<Instant>; USUAL_NODES]>;
+type PerNode = SmallVec<Option<Instant>, USUAL_NODES>;
 
 impl Baselines {
     pub(crate) fn new(granted: NodeSet, first_deadline: Instant, validity: Validity) -> Self {

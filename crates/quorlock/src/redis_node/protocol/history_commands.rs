@@ -51,8 +51,7 @@ pub(crate) fn entries_in(reply: Value) -> Vec<StoredEntry> {
     let Some((now, members)) = strings.split_first() else { return Vec::new() };
     let number = |text: &str| text.parse::<f64>().unwrap_or_default();
     let mut entries = Vec::new();
-    for pair in members.chunks_exact(2) {
-        let [member, score] = pair else { continue };
+    for [member, score] in members.as_chunks().0 {
         let success = member.strip_prefix(SUCCESS_MARK);
         entries.push(StoredEntry {
             text: success.unwrap_or(member).to_owned(),

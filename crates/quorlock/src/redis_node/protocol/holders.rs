@@ -42,7 +42,7 @@ pub(crate) fn holders_in(keys: Vec<Name>, reply: &Value) -> Option<Vec<Holder>> 
         if found.len() % 2 == 1 || (found.is_empty() && !is_reader) {
             return None;
         }
-        for holder in found.chunks_exact(2) {
+        for holder in found.as_chunks().0 {
             let [Value::Int(left), Value::BulkString(holder)] = holder else { return None };
             if *left == -2 {
                 continue;
