@@ -32,12 +32,15 @@ async fn g1_losing_or_replacing_the_copies_starts_a_quarantine() {
 
 #[tokio::test(start_paused = true)]
 async fn g1_a_holder_that_is_not_notified_has_copies_before_the_quarantine_ends() {
+    // This is shorter than the interval between the holder's node checks.
+    let max_ttl = 10 * SECOND;
     let caches = Caches::new(1);
-    let holder = caches.connected(Path::InScript).await;
-    let guard = holder.lock("a").ttl(MINUTE).await.unwrap();
+    EmbeddedNode::bootstrap(&caches.0, max_ttl);
+    let client = |query| caches.builder(query).max_ttl(max_ttl).build().unwrap();
+    let (holder, other) = (client("?protocol=resp2"), client(""));
+    let guard = holder.lock("a").await.unwrap();
     evict_other_key(&caches.0[0]);
-    let other = caches.client();
-    drop(other.lock("b").wait_for(QUARANTINE + SECOND).await.unwrap());
+    drop(other.lock("b").wait_for(QUARANTINE).await.unwrap());
     assert!(caches.0[0].evict(|_| true).contains(&"a".into()));
     assert!(matches!(other.try_lock("a").await, Err(Error::Held { .. })));
     guard.extend().await.unwrap();
