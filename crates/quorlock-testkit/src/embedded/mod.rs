@@ -36,7 +36,7 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -79,7 +79,8 @@ struct Owner {
     /// The number of handles that have been given a seed for this node.
     seeded_handles: AtomicU64,
     /// Stops the thread that serves the node when its last node is dropped, if there is such a thread.
-    thread: OnceLock<Arc<oneshot::Sender<()>>>,
+    /// The mutex also keeps the node unwind safe.
+    thread: Mutex<Option<Arc<oneshot::Sender<()>>>>,
 }
 
 impl EmbeddedNode {
@@ -119,7 +120,7 @@ impl EmbeddedNode {
         })?;
         let (nodes, stop) = (nodes.await.map_err(io::Error::other)??, Arc::new(stop));
         for node in &nodes {
-            node.0.thread.get_or_init(|| Arc::clone(&stop));
+            *lock(&node.0.thread) = Some(Arc::clone(&stop));
         }
         Ok(nodes)
     }
