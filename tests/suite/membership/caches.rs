@@ -38,8 +38,13 @@ pub(super) struct Caches(pub(super) Vec<EmbeddedNode>);
 
 impl Caches {
     pub(super) fn new(count: usize) -> Self {
+        Self::with_max_ttl(count, MINUTE)
+    }
+
+    /// Returns servers whose clients must set this `max_ttl`.
+    pub(super) fn with_max_ttl(count: usize, max_ttl: Duration) -> Self {
         let nodes: Vec<_> = (0..count).map(|it| EmbeddedNode::pipe(format!("n{it}"))).collect();
-        EmbeddedNode::bootstrap(&nodes, MINUTE);
+        EmbeddedNode::bootstrap(&nodes, max_ttl);
         for node in &nodes {
             node.set_max_memory(1 << 30);
             node.set_eviction_policy("volatile-lru");

@@ -34,8 +34,7 @@ async fn g1_losing_or_replacing_the_copies_starts_a_quarantine() {
 async fn g1_a_holder_that_is_not_notified_has_copies_before_the_quarantine_ends() {
     // This is shorter than the interval between the holder's node checks.
     let max_ttl = 10 * SECOND;
-    let caches = Caches::new(1);
-    EmbeddedNode::bootstrap(&caches.0, max_ttl);
+    let caches = Caches::with_max_ttl(1, max_ttl);
     let client = |query| caches.builder(query).max_ttl(max_ttl).build().unwrap();
     let (holder, other) = (client("?protocol=resp2"), client(""));
     let guard = holder.lock("a").await.unwrap();
