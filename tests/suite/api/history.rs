@@ -69,7 +69,8 @@ async fn recording_costs_two_commands_and_no_round_trip() {
     const ROUND_TRIP: Duration = Duration::from_millis(20);
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.build().unwrap();
-    redlock.lock("warm-up").run(sleep(MINUTE)).await.unwrap();
+    // End between two checks of the eviction policy, which are 30 seconds apart.
+    redlock.lock("warm-up").run(sleep(MINUTE + MINUTE / 4)).await.unwrap();
     nodes.iter().for_each(|node| node.slow(ROUND_TRIP));
     let cost = async |request: quorlock::LockRequest, run| {
         let (start, commands) = (Instant::now(), nodes[0].commands());
