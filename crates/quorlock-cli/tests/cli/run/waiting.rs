@@ -60,6 +60,9 @@ struct Row {
 fn check(column: usize) {
     let nodes = Nodes::with(1, "").with_default_timeout();
     let record = nodes.first_value("quorlock:marker:").unwrap();
+    // A missing record starts no quarantine on a server that has been up for long, unless it was flushed.
+    nodes.flush();
+    nodes.query(&["SET", "quorlock:marker:", &record]);
     let names: Vec<_> = (0..TABLE.len()).map(|row| format!("job{row}")).collect();
     let hold_all = || names.iter().for_each(|it| _ = nodes.query(&["SET", it, "x", "EX", "600"]));
     let sequence = SEQUENCES[column];
