@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 
-use quorlock::seam::cli::join_failures;
+use quorlock::seam::cli::{join_failures, may_evict_copies};
 use quorlock::{Builder, Error, Event, NodeError, Observer, Redlock};
 use tokio::sync::watch;
 
@@ -92,8 +92,7 @@ impl Observer for Warnings {
     fn observe(&self, event: &Event) {
         match event {
             _ if self.is_quiet => {}
-            // These policies cannot evict the copies of locks and records.
-            Event::NodeMayEvict { node, policy, .. } if !policy.starts_with("volatile") => {
+            Event::NodeMayEvict { node, policy, .. } if may_evict_copies(policy) => {
                 let Some(once) = &self.eviction else { return };
                 once.call_once(|| {
                     say(format_args!(
