@@ -3,10 +3,15 @@
 //! A [`Rule`] chooses an [`Action`] for each command. [`CommandProxy`] applies it over TCP, and
 //! [`intercept`] applies it in paused time. Replies stay in the order of their commands, and push
 //! messages are forwarded as they arrive.
+//!
+//! A client may find out during its handshake which commands make a proxy hang up, but must not send
+//! them afterward, because the hang-up also fails the requests in flight. The handshake is over once a
+//! `SET` or a script has been forwarded. After a later hang-up, the proxy fails the test: it serves no
+//! further connection, and dropping a [`CommandProxy`] panics.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -37,6 +42,8 @@ pub enum Action {
     HangUp(&'static [u8]),
     /// Closes the connection without replying to the pipeline's earlier commands, as twemproxy does.
     Abort,
+    /// Like `Abort`, but imitates an outage, so it is allowed after the handshake too.
+    Disconnect,
 }
 
 impl Action {
@@ -117,6 +124,14 @@ impl CommandProxy {
             });
         });
         Self { port: port.expect("a loopback port should be free"), filter }
+    }
+}
+
+impl Drop for CommandProxy {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.filter.assert_no_late_hang_up();
+        }
     }
 }
 
@@ -211,6 +226,8 @@ struct Filter {
     rule: Box<dyn Rule>,
     received: Mutex<Vec<String>>,
     reply_bytes: AtomicUsize,
+    /// The name of the first command that has caused a hang-up after a handshake.
+    late_hang_up: OnceLock<String>,
 }
 
 impl fmt::Debug for Filter {
@@ -222,10 +239,19 @@ impl fmt::Debug for Filter {
 impl Filter {
     fn new(on_connect: Option<Action>, rule: impl Rule) -> Arc<Self> {
         let rule = Box::new(rule);
-        Arc::new(Self { on_connect, rule, received: Mutex::default(), reply_bytes: 0.into() })
+        let received = Mutex::default();
+        let late_hang_up = OnceLock::new();
+        Arc::new(Self { on_connect, rule, received, reply_bytes: 0.into(), late_hang_up })
+    }
+
+    fn assert_no_late_hang_up(&self) {
+        if let Some(command) = self.late_hang_up.get() {
+            panic!("the client sent `{command}` after its handshake, and the proxy hung up");
+        }
     }
 
     async fn serve(self: Arc<Self>, client: impl Wire, server: impl Wire) -> io::Result<()> {
+        self.assert_no_late_hang_up();
         let (from_client, to_client) = tokio::io::split(client);
         let (from_server, to_server) = tokio::io::split(server);
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -243,6 +269,7 @@ impl Filter {
     ) -> io::Result<()> {
         let mut action = self.on_connect.clone().unwrap_or(Action::Reply(Vec::new()));
         let mut command = Vec::new();
+        let mut has_shaken_hands = false;
         loop {
             unanswered.send(action.clone()).map_err(io::Error::other)?;
             match action {
@@ -251,13 +278,24 @@ impl Filter {
                 Action::HoldUntil(cell) => *cell.wait().await,
                 Action::Reply(_) => command.clear(),
                 Action::HangUp(_) => return Ok(()),
-                Action::Abort => return Err(io::ErrorKind::ConnectionAborted.into()),
+                Action::Abort | Action::Disconnect => {
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                }
             }
             server.write_all(&command).await?;
             command = client.value().await.unwrap_or_default();
             let Some(words) = words(&command) else { return Ok(()) };
             lock(&self.received).push(words.join(" "));
             action = (self.rule)(&words);
+            match action {
+                Action::HangUp(_) | Action::Abort if has_shaken_hands => {
+                    self.late_hang_up.get_or_init(|| words[0].clone());
+                }
+                Action::Forward | Action::Delay(_) | Action::HoldUntil(_) => {
+                    has_shaken_hands |= ["SET", "EVAL", "EVALSHA"].contains(&&*words[0]);
+                }
+                _ => {}
+            }
         }
     }
 

@@ -39,13 +39,15 @@ fn has_no_key(words: &[String]) -> bool {
 }
 
 /// Runs `status`, `bootstrap` and `doctor` behind a proxy that blocks the selected commands.
-/// Repeats this with a new node for each of the [`reactions`].
+/// Repeats this with a new node for each of the [`reactions`]. The last two commands try what the proxy
+/// forwards, on connections without locks, so the proxy may hang up on them after the handshake.
 fn check(blocked: Blocked) {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.unwrap();
     let is_blocked = |words: [&str; 2]| blocked(&words.map(str::to_owned));
-    for reaction in reactions() {
+    let [rejection, _] = reactions();
+    for reaction in [rejection, Action::Disconnect] {
         let cluster = Cluster::builder(1).backend(Backend::Embedded).unpooled().start();
         let cluster = runtime.block_on(cluster).unwrap();
         let proxy = proxy(cluster.node(0).addr(), blocked, reaction.clone());

@@ -6,6 +6,7 @@ mod collection;
 mod hashes;
 mod keys;
 mod pubsub;
+pub(crate) mod redis_6_0;
 mod scan;
 mod session;
 mod sorted_sets;
@@ -160,6 +161,9 @@ impl Command {
         if let Some(outcome) = self.canned(view.canned) {
             return outcome;
         }
+        if view.info.version == redis_6_0::VERSION {
+            redis_6_0::check(self.name, args)?;
+        }
         view.info.called.insert(self.name);
         view.info.note_command(args);
         match self.run {
@@ -216,6 +220,9 @@ impl Server {
         }
         match command.run {
             Run::Session(run) | Script(run) => {
+                if self.info.version == redis_6_0::VERSION {
+                    redis_6_0::check(command.name, args)?;
+                }
                 self.info.note_command(args);
                 let first_call = self.info.trace.as_ref().map_or(0, Vec::len);
                 let outcome = run(self, session, args);
