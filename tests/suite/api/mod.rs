@@ -24,4 +24,5 @@ mod several_runtimes;
 mod stampede;
 mod validity;
 mod waiting_advice;
+mod webhooks;
 mod work_methods;
