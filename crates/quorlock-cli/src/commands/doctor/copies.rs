@@ -1,0 +1,28 @@
+//! Reports how much memory the copies of locks and records take, and how far back they protect records.
+
+use crate::commands::doctor::facts::{CopiedRecord, Copies, Facts, Node};
+use crate::commands::doctor::findings::{Problem, Severity};
+use crate::job::show::span;
+
+const MEGABYTE: f64 = 1024.0 * 1024.0;
+
+pub(crate) fn usage(node: &Node, _: &Facts) -> Option<Problem> {
+    let server = node.server.as_ref()?;
+    let Copies { bytes, next_to_drop } = server.copies.filter(|copies| copies.bytes > 0)?;
+    let mut size = format!("about {:.2} MB", bytes as f64 / MEGABYTE);
+    let limit = server.number("maxmemory");
+    if limit > 0 {
+        size += &format!(" of {:.0} MB", limit as f64 / MEGABYTE);
+    }
+    let records = next_to_drop.map_or_else(|| "room for more records".to_owned(), describe_limit);
+    let why = "The copies restore locks and completion records after an eviction. A record without a \
+               copy lasts until the server evicts it, and its job can then run again.";
+    let problem = Problem::new("copies", Severity::Note, "keeps copies against evictions", why, "");
+    Some(problem.with_detail(format!("{size}, with {records}")))
+}
+
+/// Says which records have a copy. A recent record with a short lifetime can be among the first to lose it.
+fn describe_limit(CopiedRecord { expires_in, age }: CopiedRecord) -> String {
+    let period = age.map_or_default(|age| format!(" of the last {}", span(age)));
+    format!("the records{period}, except those that expire within {}", span(expires_in))
+}
