@@ -86,6 +86,7 @@ async fn a_run_is_refused_only_if_too_many_nodes_began_evictable_copies_too_late
         ("allkeys-lru", 1, 1, limit + MS, true),
         ("allkeys-lru", 1, 0, 2 * limit, false),
         ("volatile-lru", 1, 1, 2 * limit, false),
+        ("allkeys-lru", 2, 1, 2 * limit, true),
         ("allkeys-lru", 3, 1, 2 * limit, false),
         ("allkeys-lru", 3, 2, 2 * limit, true),
     ] {

@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::blocked_workers::runtime;
+use crate::support::intermediaries::Forwarder;
 use crate::support::other_process::OtherProcess;
 use crate::support::{BOUND, MINUTE, TTL, builder_for, cluster, eventually, holders};
 
@@ -67,6 +68,23 @@ async fn g5_a_blocked_holder_replaces_a_closed_or_silent_connection() {
         assert!(proxy.accepted() > 1);
     };
     tokio::join!(check(|proxy| proxy.reset()), check(|proxy| proxy.drop_requests()));
+}
+
+#[tokio::test]
+async fn g5_a_blocked_holder_reconnects_over_ipv6() {
+    if std::net::TcpListener::bind("[::1]:0").is_err() {
+        return quorlock_testkit::skip("this machine has no IPv6 loopback address");
+    }
+    let node = new_node().await;
+    let proxy = Proxy::start(node.url()["redis://".len()..].parse().unwrap()).await.unwrap();
+    let ipv6 = Forwarder::from("[::1]:0", proxy.addr()).await;
+    let meanwhile = async {
+        proxy.reset();
+        sleep(OUTLAST).await;
+    };
+    let builder = Redlock::builder([format!("redis://{}", ipv6.address)]);
+    hold_while_blocked(builder, meanwhile).await.unwrap();
+    assert!(proxy.accepted() > 1);
 }
 
 #[cfg(unix)]

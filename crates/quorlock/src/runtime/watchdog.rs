@@ -136,6 +136,18 @@ mod tests {
     }
 
     #[test]
+    fn g5_an_earlier_alarm_wakes_the_thread_that_waits_for_a_later_one() {
+        static FIRST: OnceLock<Box<Watchdog>> = OnceLock::new();
+        let watchdog = Watchdog::of_process(&FIRST, 1);
+        let later = SystemClock.approximate_now() + Duration::from_hours(1);
+        watchdog.set_alarm(later, Weak::<mpsc::Sender<Instant>>::new()).unwrap();
+        // The thread may not have begun to wait before the first of these.
+        for _ in 0..10 {
+            assert_rings(watchdog);
+        }
+    }
+
+    #[test]
     fn a_forked_process_does_not_use_an_inherited_mutex() {
         static FIRST: OnceLock<Box<Watchdog>> = OnceLock::new();
         let _inherited = lock(&Watchdog::of_process(&FIRST, 1).state);
