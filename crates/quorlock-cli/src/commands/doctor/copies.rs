@@ -14,7 +14,8 @@ pub(crate) fn usage(node: &Node, _: &Facts) -> Option<Problem> {
     if limit > 0 {
         size += &format!(" of {:.0} MB", limit as f64 / MEGABYTE);
     }
-    let records = next_to_drop.map_or_else(|| "room for more records".to_owned(), describe_limit);
+    let records =
+        next_to_drop.map_or_else(|| "all records, and room for more".to_owned(), describe_limit);
     let why = "The copies restore locks and completion records after an eviction. A record without a \
                copy lasts until the server evicts it, and its job can then run again.";
     let problem = Problem::new("copies", Severity::Note, "keeps copies against evictions", why, "");
