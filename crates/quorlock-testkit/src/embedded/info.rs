@@ -32,6 +32,7 @@ pub(crate) struct ServerInfo {
     pub(crate) mode: Mode,
     pub(crate) max_memory: u64,
     pub(crate) eviction_policy: String,
+    pub(crate) is_forbidden_in_scripts: bool,
     /// The fields that a test has replaced, added or (with `None`) removed.
     pub(crate) overrides: BTreeMap<&'static str, Option<&'static str>>,
 }
@@ -82,6 +83,11 @@ impl ServerInfo {
         if let Some(trace) = &mut self.trace {
             trace.push(Vec::from_iter(args.iter().map(|word| lossy(word))).join(" "));
         }
+    }
+
+    /// Returns whether the server's settings allow it to evict keys.
+    pub(crate) fn may_evict(&self) -> bool {
+        self.max_memory > 0 && self.eviction_policy != "noeviction"
     }
 
     /// Returns the values for a server with the default configuration, in the Redis version that

@@ -284,6 +284,19 @@ impl EmbeddedNode {
         self.with(|server| server.info.run_id.clone())
     }
 
+    /// Returns whether the node's memory limit and policy allow it to evict keys.
+    pub(crate) fn may_evict(&self) -> bool {
+        self.with(|server| server.info.may_evict())
+    }
+
+    /// Returns the keys in database 0 that have no expiry.
+    pub(crate) fn permanent_keys(&self) -> Vec<String> {
+        self.with(|server| {
+            let entries = server.keyspace.entries(0, server.now_ms());
+            entries.filter(|(_, it)| it.expires_at.is_none()).map(|(key, _)| lossy(key)).collect()
+        })
+    }
+
     /// Returns the number of keys that the node has evicted since its start.
     pub(crate) fn evicted_keys(&self) -> u64 {
         self.with(|server| server.info.evicted_keys)

@@ -52,6 +52,7 @@ pub(crate) struct Server {
     /// The events that arrived from clients while the node was paused.
     pub(super) pending: VecDeque<Event>,
     pub(crate) failing: Option<String>,
+    pub(crate) is_out_of_memory: bool,
     pub(crate) refuses_kill: bool,
     pub(crate) refuses_tracking: bool,
     pub(crate) resp2_only: bool,
@@ -223,6 +224,7 @@ impl Server {
         let now_us = self.clock.now_us();
         let view = View {
             is_read_only: self.info.role == Role::Replica && !session.observer,
+            is_out_of_memory: self.is_out_of_memory && !session.observer,
             keyspace: &mut self.keyspace,
             key_events: &mut self.key_events,
             cursors: &mut self.cursors,
@@ -326,6 +328,8 @@ pub(crate) struct View<'a> {
     pub(crate) canned: Option<&'a (&'static str, Reply)>,
     /// Whether write commands are rejected.
     pub(crate) is_read_only: bool,
+    /// Whether the commands that may need more memory are rejected.
+    pub(crate) is_out_of_memory: bool,
     pub(crate) db: usize,
     pub(crate) now_us: i64,
 }

@@ -23,7 +23,7 @@ type Outcome = Option<Result<Option<Result<(), ()>>, Error>>;
 
 /// The callers of `job::claim`, which handle faults in different ways.
 #[derive(Clone, Copy, Default)]
-enum Caller {
+pub(super) enum Caller {
     #[default]
     RunJob,
     Scheduler,
@@ -74,6 +74,7 @@ impl Worker {
         for number in 0..2 * self.plan.deals {
             let mut dice = self.plan.dice(&format!("{} {number}", self.name));
             sleep(dice.millis(0, 3_000)).await;
+            self.plan.wait_for_end_of_lull(self.record.now()).await;
             let latest = (self.record.now().as_secs() / RUN_ID_PERIOD_SECS) as usize;
             let run_id = if dice.chance(0.5) { latest } else { dice.below(latest + 1) };
             let ttl = dice.pick(&ttls).unwrap_or_default();
@@ -99,6 +100,9 @@ impl Worker {
         let work = async {
             let _in_flight = self.counters.operation(self.client);
             has_started.store(true, Ordering::Relaxed);
+            if !self.record.is_healed() {
+                self.counters.note_features([job.caller.feature()]);
+            }
             jobs.step(self.client, JobStep::Working);
             self.record.note(format!("{} starts run {run_id}", self.name));
             // Work at least until every node has replied to the record lookup or timed out.

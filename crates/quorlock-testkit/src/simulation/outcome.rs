@@ -1,6 +1,6 @@
 //! The results of a simulation: its history, its findings, and statistics on faults and outcomes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,6 +9,8 @@ use tokio::sync::Notify;
 
 use super::exemption::Exemption;
 use super::fault::Kind;
+use super::pairs::{Feature, name};
+use super::servers::Server;
 use crate::checker::Violation;
 use crate::history::History;
 use crate::picture::Note;
@@ -106,6 +108,9 @@ pub struct Census {
     pub faults: BTreeMap<Kind, Struck>,
     /// How often each outcome of an operation occurred, and each [`Exemption`] was used.
     pub outcomes: BTreeMap<&'static str, u64>,
+    /// The number of simulations in which one of the [`features`](super::features) was used, and one of the
+    /// [`conditions`](super::conditions) occurred.
+    pub pairs: BTreeMap<(String, String), u64>,
     /// The number of operations that the workers started.
     pub operations: u64,
 }
@@ -147,6 +152,9 @@ impl Census {
         for (outcome, count) in &other.outcomes {
             *self.outcomes.entry(outcome).or_default() += count;
         }
+        for (pair, count) in &other.pairs {
+            *self.pairs.entry(pair.clone()).or_default() += count;
+        }
         self.operations += other.operations;
     }
 }
@@ -172,6 +180,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Counts {
     census: Census,
+    features: BTreeSet<Feature>,
     /// The number of operations in flight for each client.
     in_flight: BTreeMap<usize, u64>,
     /// The client that started the latest operation.
@@ -220,8 +229,23 @@ impl Counters {
         lock(&self.0.counts).latest
     }
 
-    pub(crate) fn census(&self) -> Census {
-        lock(&self.0.counts).census.clone()
+    /// Records that the workload has used these features.
+    pub(super) fn note_features(&self, features: impl IntoIterator<Item = Feature>) {
+        lock(&self.0.counts).features.extend(features);
+    }
+
+    /// Returns the statistics of a simulation that has run on `servers`.
+    pub(super) fn census(&self, servers: &[Server]) -> Census {
+        let counts = lock(&self.0.counts);
+        let mut census = counts.census.clone();
+        let faults = census.faults.keys().map(ToString::to_string);
+        let settings = servers.iter().flat_map(|server| server.conditions());
+        for condition in faults.chain(settings).collect::<BTreeSet<_>>() {
+            for feature in &counts.features {
+                census.pairs.insert((name(feature), condition.clone()), 1);
+            }
+        }
+        census
     }
 }
 

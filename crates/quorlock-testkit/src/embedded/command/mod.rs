@@ -109,6 +109,10 @@ const COMMANDS: &[Command] = &[
     cmd("zscore", 3, Read(sorted_sets::zscore)),
 ];
 
+/// The write commands that a server rejects when it is out of memory.
+const NEED_MEMORY: [&str; 9] =
+    ["getset", "hset", "hsetnx", "incr", "lpush", "set", "setnx", "setrange", "zadd"];
+
 /// Commands that only some servers support.
 const OPTIONAL: [&str; 2] = ["delex", "delifeq"];
 
@@ -175,7 +179,15 @@ impl Command {
             Write(_) if view.is_read_only => {
                 Err("READONLY You can't write against a read only replica.".to_owned())
             }
-            Write(run) | Plain(run) => run(view, args),
+            Write(_) if view.is_out_of_memory && NEED_MEMORY.contains(&self.name) => {
+                Err("OOM command not allowed when used memory > 'maxmemory'.".to_owned())
+            }
+            Write(run) => {
+                // Once a script has run one write command, it may run any others.
+                view.is_out_of_memory = false;
+                run(view, args)
+            }
+            Plain(run) => run(view, args),
             Run::Session(_) | Script(_) => {
                 Err("ERR This Redis command is not allowed from script".to_owned())
             }
@@ -291,6 +303,9 @@ fn run_in_script(view: &mut View<'_>, args: &Args) -> Reply {
         None => Reply::error("ERR Unknown Redis command called from script"),
         Some(command) if !command.accepts(args.len()) => {
             Reply::error("ERR Wrong number of args calling Redis command from script")
+        }
+        Some(command) if command.name == "info" && view.info.is_forbidden_in_scripts => {
+            Reply::error("ERR This Redis command is not allowed from script")
         }
         Some(command) => command.run_in(view, args).unwrap_or_else(Reply::Error),
     }
