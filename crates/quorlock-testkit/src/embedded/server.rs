@@ -68,8 +68,6 @@ pub(crate) struct Server {
     last_client: i64,
 }
 
-const UUID_LENGTH: usize = 36;
-
 /// The initial uptime of a new node, which is longer than any lock lasts.
 const INITIAL_UPTIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
@@ -296,15 +294,6 @@ impl Server {
 }
 
 impl Stats {
-    /// Returns the IDs of the clients whose lock requests appear in the log. Each lock value starts
-    /// with the client's UUID.
-    pub(super) fn lock_clients(&self) -> BTreeSet<&str> {
-        let words = self.log.iter().flat_map(|line| line.split(' '));
-        let ids = words.filter_map(|word| word.split_once(':')).map(|(id, _)| id);
-        // The all-zero UUID does not belong to any client.
-        ids.filter(|id| id.len() == UUID_LENGTH && !id.starts_with("00000000-")).collect()
-    }
-
     pub(super) fn record(&mut self, args: &Args) {
         self.commands += 1;
         if self.log.len() == LOG_LIMIT {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::copies::{self, EVICTION_RECHECK, PERMANENT_KEYS};
+use super::copies::{self, EVICTION_RECHECK, EVICTIONS, PERMANENT_KEYS};
 use super::exemption::Exemption;
 use super::fault::{Kind, Scope};
 use super::nemesis::{Injected, LastingFault, Nemesis};
@@ -110,6 +110,9 @@ impl Nemesis {
         if evicted.len() > 1 {
             self.record.note(format!("n{node} evicted {}", evicted.join(", ")));
         }
+        if evicted.iter().any(|key| key == EVICTIONS) {
+            lock(&self.world.lost_marks).insert(node);
+        }
         for key in keys.iter().filter(|key| evicted.contains(&key.key)) {
             if self.record.end_released_hold(&key.lock_value) {
                 self.counters.count_exemption(Exemption::EvictedHold);
@@ -166,6 +169,7 @@ impl Nemesis {
             if embedded.is_running() && copies::is_marked(embedded) {
                 let keys = self.world.keys(node);
                 copies::remove_mark(embedded);
+                lock(&self.world.lost_marks).insert(node);
                 // The keys that have been evicted are now lost.
                 self.record.record_data_loss(node, keys);
                 injected = Some(Duration::ZERO);

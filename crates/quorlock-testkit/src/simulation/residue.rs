@@ -17,6 +17,9 @@ pub(super) struct Leftover {
     /// Whether the key would have expired before the faults ended, if the node's clock had been
     /// accurate.
     pub(super) has_outlived_its_ttl: bool,
+    /// Whether the key lasts longer than `max_ttl`, and the node still rejected its release `max_ttl`
+    /// after it had set the key.
+    pub(super) is_rejected_for_max_ttl: bool,
     /// Whether the node has refused to close old connections.
     pub(super) is_kill_refused: bool,
     /// Whether a crash or a returning server has restored the key.
@@ -35,8 +38,10 @@ impl Leftover {
             Release::Executed if self.is_restored => Some(Exemption::RestoredKey),
             Release::Executed if self.has_stale_copy => Some(Exemption::StaleCopy),
             Release::Executed if self.uses_hold_at_least => Some(Exemption::MinimumHold),
-            // A client resends a rejected release until the key must have expired.
-            Release::Rejected if self.has_outlived_its_ttl => Some(Exemption::RejectedRelease),
+            // A client resends a rejected release until the key must have expired, or for `max_ttl`.
+            Release::Rejected if self.has_outlived_its_ttl || self.is_rejected_for_max_ttl => {
+                Some(Exemption::RejectedRelease)
+            }
             Release::Overtook if self.is_kill_refused => Some(Exemption::OvertakenRequest),
             _ => None,
         }
@@ -54,6 +59,7 @@ mod tests {
             release: Release::Missing,
             uses_hold_at_least: true,
             has_outlived_its_ttl: true,
+            is_rejected_for_max_ttl: true,
             is_kill_refused: true,
             is_restored: true,
             has_stale_copy: true,
