@@ -183,6 +183,8 @@ pub(crate) struct Watchdog {
     timeout: Duration,
     twice: bool,
     episodes: bool,
+    /// The only kind of finding to report, if there is one.
+    finding: Option<String>,
 }
 
 impl Watchdog {
@@ -194,6 +196,7 @@ impl Watchdog {
             timeout: options.patience(),
             twice: options.twice,
             episodes: options.episodes,
+            finding: options.finding.clone(),
         }
     }
 
@@ -203,6 +206,9 @@ impl Watchdog {
         if self.twice {
             let again = self.run_once(slot, plan);
             outcome.findings.extend(difference(&outcome, &again));
+        }
+        if let Some(kind) = &self.finding {
+            outcome.findings.retain(|finding| finding.kind == kind);
         }
         outcome
     }
