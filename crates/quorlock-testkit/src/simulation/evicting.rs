@@ -49,7 +49,8 @@ pub(super) fn keep_evicting(world: &Arc<World>, plan: &Plan) -> JoinHandle<()> {
 impl Worker {
     /// Checks that new runs of a job succeed, and that `other` then skips them although their records have
     /// been evicted. All nodes must be healthy and out of quarantine.
-    pub(super) async fn run_jobs_while_evicting(&self, other: &Self, world: &World) {
+    pub(super) async fn run_jobs_while_evicting(&self, other: &Self) {
+        let world = &self.world;
         // A node that supports rollback copies all of its keys on every command.
         let is_at_limit = self.plan.dice("limit on records").chance(SHARE_AT_LIMIT)
             && !self.plan.has(Kind::CrashRolledBack)
@@ -96,7 +97,8 @@ impl Worker {
 
     /// Checks that requests remove the copies that dead holders have left, and that an idle client does so
     /// too. All nodes must be healthy and out of quarantine.
-    pub(super) async fn check_that_copies_drain(&self, world: &World) {
+    pub(super) async fn check_that_copies_drain(&self) {
+        let world = &self.world;
         self.abandon_a_lock().await;
         let expired_at: Vec<i64> = world.nodes.iter().map(EmbeddedNode::now_ms).collect();
         let counts = world.nodes.iter().map(|node| expired_copies(node, node.now_ms()).len());

@@ -101,7 +101,7 @@ impl Worker {
             let _in_flight = self.counters.operation(self.client);
             has_started.store(true, Ordering::Relaxed);
             if !self.record.is_healed() {
-                self.counters.note_features([job.caller.feature()]);
+                self.counters.note_features(&[job.caller.feature()]);
             }
             jobs.step(self.client, JobStep::Working);
             self.record.note(format!("{} starts run {run_id}", self.name));

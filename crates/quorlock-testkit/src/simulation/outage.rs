@@ -15,7 +15,7 @@ use super::plan::{Dice, MIN_MAX_TTL};
 use super::process::PausedClock;
 use super::route::{Disturbance, Flow, later};
 use super::worker::Worker;
-use super::world::{RetainedData, World};
+use super::world::RetainedData;
 
 /// The TTL for which the reference states the guarantee.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ const DESTRUCTIVE: [Kind; 3] = [Kind::CrashEmpty, Kind::CrashRolledBack, Kind::F
 impl Worker {
     /// Runs the outage check in half of all simulations. All nodes must be healthy and out of
     /// quarantine.
-    pub(super) async fn hold_through_an_outage(&self, world: &World) {
+    pub(super) async fn hold_through_an_outage(&self) {
         let mut dice = self.plan.dice("outage");
         if dice.chance(0.5) {
             return;
@@ -63,7 +63,7 @@ impl Worker {
         let length = longest.mul_f64(dice.within(0.2, 1.8).min(1.0));
         sleep(PROPAGATION_TIME + ttl.mul_f64(dice.within(0.0, 0.7))).await;
         self.record.note(format!("an outage of {length:?} starts (TTL {ttl:?})"));
-        self.begin_outage(world, length, &mut dice);
+        self.begin_outage(length, &mut dice);
         match timeout(length + ttl, guard.lost()).await {
             Ok(reason) => {
                 let what = format!("lost its lock after an outage of {length:?}: {reason}");
@@ -106,7 +106,7 @@ impl Worker {
         }
     }
 
-    fn begin_outage(&self, world: &World, length: Duration, dice: &mut Dice) {
+    fn begin_outage(&self, length: Duration, dice: &mut Dice) {
         if self.plan.has(Kind::ClientPause) && dice.chance(0.1) {
             self.process.pause(PausedClock::Running);
             let process = self.process.clone();
@@ -127,13 +127,14 @@ impl Worker {
             };
             let node = (first + offset) % nodes;
             self.record.note(format!("{kind} of n{node} for {} ms", length.as_millis()));
-            self.fail_node(world, kind, node, length);
+            self.fail_node(kind, node, length);
         }
     }
 
     /// Injects a fault on one node. The fault and all of its effects on the network end within
     /// `length`.
-    fn fail_node(&self, world: &World, kind: Kind, index: usize, length: Duration) {
+    fn fail_node(&self, kind: Kind, index: usize, length: Duration) {
+        let world = &self.world;
         let (node, route) = (world.nodes[index].clone(), world.routes[self.client][index].clone());
         let crash = |retained| _ = world.crash(index, retained);
         match kind {

@@ -175,6 +175,8 @@ struct Shared {
     counts: Mutex<Counts>,
     /// Notified when an operation starts.
     begins: Notify,
+    /// Notified when a worker acquires a long hold.
+    long_holds: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -230,8 +232,16 @@ impl Counters {
     }
 
     /// Records that the workload has used these features.
-    pub(super) fn note_features(&self, features: impl IntoIterator<Item = Feature>) {
+    pub(super) fn note_features(&self, features: &[Feature]) {
+        if features.contains(&Feature::LongHold) {
+            self.0.long_holds.notify_waiters();
+        }
         lock(&self.0.counts).features.extend(features);
+    }
+
+    /// Waits until a worker acquires a long hold.
+    pub(super) async fn next_long_hold(&self) {
+        self.0.long_holds.notified().await;
     }
 
     /// Returns the statistics of a simulation that has run on `servers`.

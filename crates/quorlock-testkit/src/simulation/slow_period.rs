@@ -13,7 +13,6 @@ use super::outage::PROPAGATION_TIME;
 use super::plan::Dice;
 use super::route::{Disturbance, Flow};
 use super::worker::{Worker, request_timeout};
-use super::world::World;
 
 /// The time that a round trip can gain because timers are rounded up to a millisecond.
 pub(super) const ROUNDING: Duration = Duration::from_millis(4);
@@ -23,7 +22,7 @@ const RECOVERY_TIME: Duration = Duration::from_secs(4);
 impl Worker {
     /// Runs the check in half of the simulations that include delays. All nodes must be healthy and
     /// out of quarantine.
-    pub(super) async fn hold_through_a_slow_period(&self, world: &World) {
+    pub(super) async fn hold_through_a_slow_period(&self) {
         let mut dice = self.plan.dice("slow period");
         if !self.plan.has(Kind::Delay) || dice.chance(0.5) {
             return;
@@ -36,9 +35,9 @@ impl Worker {
         sleep(PROPAGATION_TIME + ttl.mul_f64(dice.within(0.0, 0.7))).await;
         let length = ttl.mul_f64(dice.within(2.0, 5.0));
         self.record.note(format!("a slow period of {length:?} starts (TTL {ttl:?})"));
-        self.slow_down(world, ttl, &mut dice);
+        self.slow_down(ttl, &mut dice);
         let _ = timeout(length, guard.lost()).await;
-        for route in &world.routes[self.client] {
+        for route in &self.routes {
             route.heal();
         }
         match timeout(ttl, guard.lost()).await {
@@ -52,13 +51,13 @@ impl Worker {
         sleep(self.plan.max_ttl() + RECOVERY_TIME).await;
     }
 
-    fn slow_down(&self, world: &World, ttl: Duration, dice: &mut Dice) {
+    fn slow_down(&self, ttl: Duration, dice: &mut Dice) {
         let shortest = request_timeout(ttl);
         // With jitter, a new connection can overtake a silent one, and delay the renewal.
         let longest = if Jitter::of(&self.plan).is_on() { ttl / 10 } else { ttl / 3 };
         let range = longest.saturating_sub(shortest + ROUNDING);
         let minority = (self.plan.nodes - 1) / 2;
-        for (node, route) in world.routes[self.client].iter().enumerate() {
+        for (node, route) in self.routes.iter().enumerate() {
             if node < minority && dice.chance(0.3) {
                 self.record.note(format!("n{node} is cut off"));
                 route.cut(Flow::Buffer, Flow::Buffer);
