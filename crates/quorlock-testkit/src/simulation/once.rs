@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::fault::Kind;
 use super::ground_truth::{JOB, JobStep, completion_key};
+use super::pairs::Feature;
 use super::worker::{MS, Worker, request_timeout};
 
 /// The number of seconds after which a new run ID becomes the latest one.
@@ -23,11 +24,21 @@ type Outcome = Option<Result<Option<Result<(), ()>>, Error>>;
 
 /// The callers of `job::claim`, which handle faults in different ways.
 #[derive(Clone, Copy, Default)]
-pub(super) enum Caller {
+enum Caller {
     #[default]
     RunJob,
     Scheduler,
     Cli,
+}
+
+impl Caller {
+    fn feature(self) -> Feature {
+        match self {
+            Self::RunJob => Feature::RunJob,
+            Self::Scheduler => Feature::SchedulerJob,
+            Self::Cli => Feature::CliJob,
+        }
+    }
 }
 
 /// One run of a job.

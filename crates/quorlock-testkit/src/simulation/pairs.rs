@@ -6,9 +6,7 @@
 use clap::ValueEnum;
 
 use super::fault::{Assumptions, Kind};
-use super::long_hold::LONG_HOLD;
-use super::once::Caller;
-use super::operation_plan::{Call, Ending, HoldAction, LockKind, OperationPlan};
+use super::operation_plan::{Call, Ending, HoldAction, LONG_HOLD, LockKind, OperationPlan};
 use super::servers::{Fullness, InfoInScripts, Persistence, Policy, Server, Tracking};
 
 /// A feature of the library that the regular workload uses.
@@ -161,15 +159,5 @@ impl OperationPlan {
         ];
         features.extend(options.into_iter().filter_map(|(is_used, it)| is_used.then_some(it)));
         features
-    }
-}
-
-impl Caller {
-    pub(super) fn feature(self) -> Feature {
-        match self {
-            Self::RunJob => Feature::RunJob,
-            Self::Scheduler => Feature::SchedulerJob,
-            Self::Cli => Feature::CliJob,
-        }
     }
 }

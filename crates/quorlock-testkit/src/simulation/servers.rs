@@ -1,5 +1,7 @@
 //! Draws the kind of server that each node is, and sets a node up accordingly.
 
+use std::time::Duration;
+
 use clap::ValueEnum;
 
 use super::copies;
@@ -7,8 +9,6 @@ use super::fault::Kind;
 use super::plan::{Dice, Plan};
 use crate::embedded::EmbeddedNode;
 
-/// The fraction of all seeds whose servers have a memory limit.
-const SHARE_WITH_LIMIT: f64 = 0.45;
 /// The memory limit, which is small enough for the lowest limit on the copies of records.
 const MAX_MEMORY: u64 = 64 << 20;
 
@@ -66,6 +66,15 @@ pub(super) enum Persistence {
     Lossy,
     /// The server keeps all of its data or none, and the clients use `durable_nodes`.
     Durable,
+}
+
+/// The state of a node when the first client connects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NodeStart {
+    /// The node grants locks immediately.
+    Bootstrapped,
+    /// The node has never been used for locks, and its server has this uptime.
+    Unused(Duration),
 }
 
 impl Policy {
@@ -127,16 +136,6 @@ impl Server {
 }
 
 impl Plan {
-    /// Returns whether the servers have a memory limit. This depends only on the seed.
-    pub(super) fn has_memory_limit(&self) -> bool {
-        has_memory_limit(self.seed)
-    }
-
-    /// Returns whether servers may evict keys while the clients run.
-    pub(super) fn has_evictions(&self) -> bool {
-        self.has_memory_limit() && (self.has(Kind::Eviction) || self.has(Kind::ConstantEviction))
-    }
-
     pub(super) fn persistence(&self) -> Persistence {
         let is_durable = self.dice("persistence").chance(0.3) && !self.has(Kind::CrashRolledBack);
         if is_durable { Persistence::Durable } else { Persistence::Lossy }
@@ -169,15 +168,31 @@ impl Plan {
         (0..self.nodes).map(server).collect()
     }
 
+    /// Returns the initial state of each node.
+    ///
+    /// In about half of all simulations, no node is bootstrapped. In most of those, every server's
+    /// uptime already exceeds `max_ttl`.
+    pub(super) fn node_starts(&self) -> Vec<NodeStart> {
+        let mut dice = self.dice("beginning");
+        let (is_unused, is_mixed) = (dice.chance(0.5), dice.chance(0.25));
+        // After a quarantine, the readers would all arrive together instead of gradually.
+        let is_unused = is_unused && !self.is_crowded();
+        // A server that has copies has been used before.
+        let has_copies = self.servers().iter().any(|it| it.fullness == Fullness::LongFull);
+        let is_unused = is_unused && !has_copies;
+        let mut age = || {
+            let ages = self.max_ttl() + Duration::from_secs(3);
+            ages.mul_f64(if is_mixed { dice.within(0.0, 2.0) } else { dice.within(1.0, 9.0) })
+        };
+        let node = |_| if is_unused { NodeStart::Unused(age()) } else { NodeStart::Bootstrapped };
+        (0..self.nodes).map(node).collect()
+    }
+
     /// Returns the stream for one setting of `node`. In most seeds, all nodes get the same stream.
     fn dice_of_setting(&self, setting: &str, node: usize) -> Dice {
         let is_mixed = self.dice(&format!("mixed {setting}")).chance(0.25);
         self.dice(&format!("{setting} of n{}", if is_mixed { node } else { 0 }))
     }
-}
-
-pub(super) fn has_memory_limit(seed: u64) -> bool {
-    Dice::new(seed, "memory limit").chance(SHARE_WITH_LIMIT)
 }
 
 /// Makes `node` evict one of the application's keys, and the keys that `choose` selects. Returns all of
