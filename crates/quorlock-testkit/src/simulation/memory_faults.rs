@@ -12,7 +12,7 @@ use super::fault::{Kind, Scope};
 use super::nemesis::{Injected, LastingFault, Nemesis};
 use super::outcome::Affected;
 use super::plan::Dice;
-use super::servers::{Persistence, Policy, evict_with_a_page};
+use super::servers::{Fullness, Persistence, Policy, evict_with_a_page};
 use crate::proxy::wire::lock;
 
 /// The longest time between two constant evictions, outside of a lull.
@@ -107,6 +107,10 @@ impl Nemesis {
         if evicted.is_empty() {
             return false;
         }
+        if self.world.nodes[node].evicted_keys() == evicted.len() as u64 {
+            // These are the server's first evictions.
+            self.counters.note_setting(&Fullness::JustFull);
+        }
         if evicted.len() > 1 {
             self.record.note(format!("n{node} evicted {}", evicted.join(", ")));
         }
@@ -157,6 +161,7 @@ impl Nemesis {
                 state.may_crash_from.insert(node, now + self.plan.max_ttl());
             }
             policy.apply(embedded);
+            self.counters.note_setting(&policy);
         }
         self.record.note(format!("a majority gets the policy {policy:?}"));
         Some(Duration::ZERO)

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 use super::exemption::Exemption;
 use super::fault::Kind;
-use super::pairs::{Feature, name};
+use super::pairs::{Feature, Setting, name};
 use super::servers::Server;
 use crate::checker::Violation;
 use crate::history::History;
@@ -183,6 +183,8 @@ struct Shared {
 struct Counts {
     census: Census,
     features: BTreeSet<Feature>,
+    /// The settings that faults have given to servers.
+    settings: BTreeSet<String>,
     /// The number of operations in flight for each client.
     in_flight: BTreeMap<usize, u64>,
     /// The client that started the latest operation.
@@ -239,6 +241,11 @@ impl Counters {
         lock(&self.0.counts).features.extend(features);
     }
 
+    /// Records that a fault has given a server this setting.
+    pub(super) fn note_setting(&self, setting: &impl Setting) {
+        lock(&self.0.counts).settings.insert(setting.condition());
+    }
+
     /// Waits until a worker acquires a long hold.
     pub(super) async fn next_long_hold(&self) {
         self.0.long_holds.notified().await;
@@ -249,7 +256,10 @@ impl Counters {
         let counts = lock(&self.0.counts);
         let mut census = counts.census.clone();
         let faults = census.faults.keys().map(ToString::to_string);
-        let settings = servers.iter().flat_map(|server| server.conditions());
+        let settings = servers
+            .iter()
+            .flat_map(|server| server.conditions())
+            .chain(counts.settings.iter().cloned());
         for condition in faults.chain(settings).collect::<BTreeSet<_>>() {
             for feature in &counts.features {
                 census.pairs.insert((name(feature), condition.clone()), 1);

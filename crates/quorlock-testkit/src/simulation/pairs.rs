@@ -57,7 +57,7 @@ pub(super) fn name(variant: &impl ValueEnum) -> String {
 }
 
 /// A setting of a server.
-trait Setting: ValueEnum {
+pub(super) trait Setting: ValueEnum {
     const NAME: &str;
 
     fn condition(&self) -> String {
