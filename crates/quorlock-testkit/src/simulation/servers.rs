@@ -37,7 +37,8 @@ pub(super) enum Policy {
 /// Whether a server has been full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Fullness {
-    NeverFull,
+    /// The server has never evicted a key.
+    Spare,
     /// The server has evicted a key, and no client has noticed that yet.
     JustFull,
     /// Clients have kept copies since the server's first eviction, and its quarantine is over.
@@ -107,7 +108,7 @@ impl Fullness {
     fn draw(dice: &mut Dice) -> Self {
         match dice.below(8) {
             0 => Self::JustFull,
-            1 | 2 => Self::NeverFull,
+            1 | 2 => Self::Spare,
             _ => Self::LongFull,
         }
     }
@@ -115,7 +116,7 @@ impl Fullness {
 
 impl Server {
     pub(super) fn apply(self, node: &EmbeddedNode) {
-        if self.fullness != Fullness::NeverFull {
+        if self.fullness != Fullness::Spare {
             // The server may have had another policy at the time.
             Policy::Volatile.apply(node);
             evict_with_a_page(node, |_| false);
@@ -147,7 +148,7 @@ impl Plan {
         let server = |node| {
             let mut server = Server {
                 policy: Policy::Unlimited,
-                fullness: Fullness::NeverFull,
+                fullness: Fullness::Spare,
                 tracking: match tracking_dice.below(10) {
                     0 => Tracking::Refused,
                     1 => Tracking::Resp2Only,
