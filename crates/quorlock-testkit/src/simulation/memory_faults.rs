@@ -172,11 +172,12 @@ impl Nemesis {
         let mut injected = None;
         for (node, embedded) in self.world.nodes.iter().enumerate() {
             if embedded.is_running() && copies::is_marked(embedded) {
-                let keys = self.world.keys(node);
+                // The keys that have been evicted are now lost, unless the mark predates a restart.
+                if copies::started(embedded).is_some() {
+                    self.record.record_data_loss(node, self.world.keys(node));
+                }
                 copies::remove_mark(embedded);
                 lock(&self.world.lost_marks).insert(node);
-                // The keys that have been evicted are now lost.
-                self.record.record_data_loss(node, keys);
                 injected = Some(Duration::ZERO);
             }
         }
