@@ -68,16 +68,18 @@ pub(super) fn started(node: &EmbeddedNode) -> Option<i64> {
     (is_marked(node) && node.evicted_keys() > 0).then_some(-score)
 }
 
-/// Returns when a client noticed the node's latest eviction, or the current time if none has yet.
-/// `since` is the time in the membership record.
-pub(super) fn latest_eviction(node: &EmbeddedNode, since: i64) -> i64 {
+/// Returns the stored count of evictions and when a client noticed it, unless that was before `since`, the
+/// time in the membership record.
+pub(super) fn stored_count(node: &EmbeddedNode, since: i64) -> Option<(u64, i64)> {
     let stored = node.run(&["GET", EVICTIONS]);
-    let parse = |text: &str| {
-        let (count, at) = text.split_once(' ')?;
-        Some((count.parse().ok()?, at.parse().ok()?))
-    };
-    let entry: Option<(u64, i64)> = stored.text().and_then(parse);
-    let (count, at) = entry.filter(|(_, at)| *at >= since).unwrap_or_default();
+    let (count, at) = stored.text()?.split_once(' ')?;
+    let at = at.parse().ok().filter(|at| *at >= since)?;
+    Some((count.parse().ok()?, at))
+}
+
+/// Returns when a client noticed the node's latest eviction, or the current time if none has yet.
+pub(super) fn latest_eviction(node: &EmbeddedNode, since: i64) -> i64 {
+    let (count, at) = stored_count(node, since).unwrap_or_default();
     if count == node.evicted_keys() { at } else { node.now_ms() }
 }
 
