@@ -41,7 +41,7 @@ pub(super) enum Fullness {
     Spare,
     /// The server has evicted a key, and no client has noticed that yet.
     JustFull,
-    /// Clients have kept copies since the server's first eviction, and its quarantine is over.
+    /// Clients have kept copies since the server's first eviction, and its quarantine has ended.
     LongFull,
 }
 

@@ -5,7 +5,7 @@
 //! messages are forwarded as they arrive.
 //!
 //! A client may find out during its handshake which commands make a proxy hang up, but must not send
-//! them afterward, because the hang-up also fails the requests in flight. The handshake is over once a
+//! them afterward, because the hang-up also fails the requests in flight. The handshake ends once a
 //! `SET` or a script has been forwarded. After a later hang-up, the proxy fails the test: it serves no
 //! further connection, and dropping a [`CommandProxy`] panics.
 

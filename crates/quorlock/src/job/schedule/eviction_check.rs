@@ -16,7 +16,7 @@ const START_ALLOWANCE: Duration = Duration::from_mins(5);
 ///
 /// # Errors
 ///
-/// Returns [`Error::MayHaveSucceeded`] if the nodes that would still have the record are no quorum.
+/// Returns [`Error::MayHaveSucceeded`] if fewer than a quorum of nodes would still have the record.
 pub fn check_evictions(redlock: &Redlock, name: &Resources, run: &Run) -> Result<(), Error> {
     let due = to_system_time(run.at);
     let mut doubtful = Vec::new();
