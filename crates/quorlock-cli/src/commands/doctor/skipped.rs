@@ -29,9 +29,7 @@ fn on_server(server: &Server, facts: &Facts) -> Vec<&'static str> {
     let mut missing = server.unavailable_commands.clone();
     // If all of `INFO` is unavailable, it is in the list already.
     let lacks = |field| !server.info.is_empty() && server.text(field).is_empty();
-    let never_evicts =
-        server.text("maxmemory") == "0" || server.text("maxmemory_policy") == "noeviction";
-    if !never_evicts && (lacks("maxmemory") || lacks("maxmemory_policy")) {
+    if server.eviction_policy().may_evict() && (lacks("maxmemory") || lacks("maxmemory_policy")) {
         missing.push("eviction settings");
     }
     let needs_persistence = server.has_completion_records || facts.has_durable_nodes;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 
-use quorlock::seam::cli::{join_failures, may_evict_copies};
+use quorlock::seam::cli::{EvictionPolicy, join_failures};
 use quorlock::{Builder, Error, Event, NodeError, Observer, Redlock};
 use tokio::sync::watch;
 
@@ -92,7 +92,9 @@ impl Observer for Warnings {
     fn observe(&self, event: &Event) {
         match event {
             _ if self.is_quiet => {}
-            Event::NodeMayEvict { node, policy, .. } if may_evict_copies(policy) => {
+            Event::NodeMayEvict { node, policy, .. }
+                if EvictionPolicy::named(policy).may_evict_copies() =>
+            {
                 let Some(once) = &self.eviction else { return };
                 once.call_once(|| {
                     say(format_args!(
