@@ -1,209 +1,202 @@
 //! A model of one server that evicts keys, and of the copies that clients keep there.
 //!
+//! The copies *begin* when a node check finds the server three quarters full, or notices an eviction.
+//! They are *complete* once every lease without a copy has expired. Until then, a grant also compares
+//! the server's count of evicted keys.
+//!
 //! The steps correspond to `join.lua` and `copies.lua`. Each takes effect at once, because the main
 //! model already covers delayed requests.
 
+pub mod action;
+pub mod state;
 pub mod variants;
 
 use stateright::{Model, Property};
 
+use self::action::{Action, Memory, Victim};
+use self::state::{Client, Data, NOBODY, Renewals, State, View};
 use crate::model::EXCLUSIVE;
 use crate::node::Key;
 
-/// The lifetime of a key and of a lease, in ticks.
-const TTL: u8 = 3;
-/// The number of ticks after which a client's node check is overdue.
-const RECHECK: u8 = 2;
-
-/// The clients and rules of one variant.
+/// The faults and rules of one variant.
 #[derive(Clone, Copy, Debug)]
 pub struct EvictionModel {
-    /// Whether the second client keeps no copies, and removes the mark in each node check.
-    pub has_older_client: bool,
-    /// The length of the quarantine that starts with a set of copies, in ticks.
-    pub quarantine: u8,
+    /// The lifetime of a key and of a lease, in ticks.
+    pub ttl: u8,
+    /// The number of ticks after which a client's node check is overdue.
+    pub recheck: u8,
+    /// Whether the server also evicts the set of copies and the mark, as under an `allkeys` policy.
+    pub evicts_any_key: bool,
+    /// Whether the policy is `noeviction` at times.
+    pub changes_policy: bool,
+    /// Whether an operator frees locks with `DEL`.
+    pub deletes: bool,
+    /// Whether the server restarts, with or without its data.
+    pub restarts: bool,
+    /// Whether a restart with data can lose recent writes.
+    pub loses_writes: bool,
+    /// Whether connections survive a restart, so that a client can renew before it checks the node.
+    pub has_proxy: bool,
+
+    /// The number of ticks from the start of the copies until they count as complete.
+    pub time_to_copy: u8,
+    /// Whether copies that begin without an eviction change the membership record's `SINCE`.
+    pub moves_since: bool,
+    /// Whether a grant compares the count of evicted keys while the copies are incomplete.
+    pub compares_count: bool,
+    /// Whether an eviction stops locks for one TTL, or until the copies are complete if that is sooner.
+    pub pauses: bool,
     /// Whether a request first restores an evicted key from its copy.
     pub restores: bool,
+    /// Whether a request removes the copy of a key that it takes for deleted.
+    pub drops_deleted_copy: bool,
     /// Whether a renewal also extends the copy.
     pub renews_copy: bool,
-    /// Whether an acquire requires the mark, which shows that all clients keep copies.
+    /// Whether an acquire requires the mark, without which requests neither restore nor copy a lock.
     pub needs_mark: bool,
     /// Whether an acquire requires the set of copies that the client's node check found.
     pub needs_same_start: bool,
-}
-
-/// The server and its two clients.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct State {
-    key: Option<Key>,
-    copy: Option<Key>,
-    /// The number of ticks until the quarantine for the set of copies ends, if that set exists.
-    start: Option<u8>,
-    has_mark: bool,
-    /// Whether the server has evicted a key since the last node check of any client.
-    has_new_evictions: bool,
-    /// The number of ticks until every lease from before the last noticed eviction has expired.
-    older_leases: u8,
-    clients: [Client; 2],
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Client {
-    /// The number of ticks for which the client's lease is valid.
-    lease: u8,
-    /// The number of ticks until the next node check is overdue.
-    trust: u8,
-    /// Whether one more renewal may overtake an overdue node check.
-    may_renew: bool,
-    /// Whether the last node check found the server outside of quarantine.
-    is_eligible: bool,
-    keeps_copies: bool,
-    /// Whether what the client compares in an acquire has changed since its node check. That is the start
-    /// of the copies if it keeps any, and otherwise the count of evicted keys.
-    is_outdated: bool,
-}
-
-/// A step of a client, identified by its index, or of the server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// The client checks the node.
-    Check(usize),
-    /// The client acquires the lock.
-    Acquire(usize),
-    /// The client renews its lease.
-    Renew(usize),
-    /// A further client, which keeps copies, checks the node.
-    CheckByAnother,
-    /// The server evicts a key.
-    Evict(Victim),
-    /// All clocks advance.
-    Tick,
-}
-
-/// The key that a server evicts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Victim {
-    /// The lock's key.
-    Lock,
-    /// A key of the cache.
-    Other,
-    /// The set of copies, which only an `allkeys` policy evicts.
-    Copies,
-    /// The key with the mark, which only an `allkeys` policy evicts.
-    Mark,
-}
-
-impl State {
-    fn outdate(&mut self, keeps_copies: bool) {
-        for client in self.clients.iter_mut().filter(|it| it.keeps_copies == keeps_copies) {
-            client.is_outdated = true;
-        }
-    }
-
-    fn evict(&mut self, victim: Victim) {
-        match victim {
-            Victim::Lock => self.key = None,
-            Victim::Other => {}
-            Victim::Copies => {
-                (self.copy, self.start) = (None, None);
-                self.outdate(true);
-            }
-            Victim::Mark => self.has_mark = false,
-        }
-        self.has_new_evictions = true;
-        self.outdate(false);
-    }
-
-    fn tick(&mut self) {
-        self.key = self.key.and_then(Key::tick);
-        self.copy = self.copy.and_then(Key::tick);
-        self.start = self.start.map(|left| left.saturating_sub(1));
-        self.older_leases = self.older_leases.saturating_sub(1);
-        for client in &mut self.clients {
-            client.lease = client.lease.saturating_sub(1);
-            client.trust = client.trust.saturating_sub(1);
-        }
-    }
+    /// Whether a client prolongs its node check only if the membership record is unchanged.
+    pub prolonging_needs_record: bool,
+    /// Whether a server that restarts with its data serves the quarantine.
+    pub quarantines_saved_data: bool,
 }
 
 impl EvictionModel {
     /// Runs a node check, and returns a client that has just received its result.
-    fn check(&self, state: &mut State, is_older: bool) -> Client {
+    fn check(&self, state: &mut State, memory: Memory) -> Client {
+        if std::mem::take(&mut state.has_restarted) {
+            state.quarantine = self.ttl;
+        }
         let has_changed = std::mem::take(&mut state.has_new_evictions);
-        if has_changed || is_older && state.has_mark {
-            state.older_leases = TTL;
+        if has_changed {
+            state.older_leases = self.ttl;
         }
-        let keeps_copies = !is_older && (has_changed || state.has_mark);
-        if keeps_copies && !(state.has_mark && state.start.is_some()) {
-            state.start = Some(self.quarantine);
-            state.outdate(true);
+        let keeps_copies = match memory {
+            Memory::Ample => state.data.has_mark || has_changed,
+            Memory::NearlyFull => true,
+            Memory::NoEviction => state.data.has_mark && state.older_leases > 0,
+        };
+        if keeps_copies && state.data.start.is_none() {
+            state.data.start = Some(self.time_to_copy);
+            self.replace_start(state);
+            if !has_changed && self.moves_since {
+                state.change_record();
+            }
         }
-        state.has_mark = keeps_copies;
-        let is_eligible =
-            if keeps_copies { state.start == Some(0) } else { state.older_leases == 0 };
-        Client { trust: RECHECK, may_renew: true, is_eligible, keeps_copies, ..Client::default() }
+        state.data.has_mark = keeps_copies;
+
+        let is_complete = state.data.has_complete_copies();
+        let is_paused = self.pauses && state.older_leases > 0 && !is_complete;
+        let compares_count = !keeps_copies || self.compares_count && !is_complete;
+        let view =
+            View { is_record_outdated: false, is_count_outdated: compares_count.then_some(false) };
+        let renewals =
+            if keeps_copies { Renewals::WithCopies } else { Renewals::WithoutCopies(self.recheck) };
+        Client { lease: 0, renewals, view: (state.quarantine == 0 && !is_paused).then_some(view) }
     }
 
+    /// Refuses the acquires of clients that expect the previous start of the copies.
+    fn replace_start(&self, state: &mut State) {
+        for client in &mut state.clients {
+            client.view = client.view.filter(|_| !(self.needs_same_start && client.keeps_copies()));
+        }
+    }
+
+    /// Models `prolong_check`, which reads the policy and the count instead of running `join.lua`.
+    fn prolong(&self, client: &mut Client) -> bool {
+        let is_unchanged = client.view.is_some_and(|view| {
+            view.is_count_outdated == Some(false)
+                && !(view.is_record_outdated && self.prolonging_needs_record)
+        });
+        if !is_unchanged || client.keeps_copies() {
+            return false;
+        }
+        client.renewals = Renewals::WithoutCopies(self.recheck);
+        true
+    }
+
+    /// Sends an acquire, which does not wait for a node check that is overdue.
     fn acquire(&self, state: &mut State, index: usize) -> bool {
         let client = state.clients[index];
-        let is_current = if client.keeps_copies {
-            (state.has_mark || !self.needs_mark) && !(client.is_outdated && self.needs_same_start)
-        } else {
-            !client.is_outdated
-        };
-        if client.lease > 0 || client.trust == 0 || !client.is_eligible || !is_current {
+        let Some(view) = client.view else { return false };
+        let lacks_mark = client.keeps_copies() && self.needs_mark && !state.data.has_mark;
+        if client.lease > 0 || lacks_mark {
             return false;
         }
         self.restore(state, index);
-        if state.key.is_none() {
-            Self::set_key(state, index, true);
+        if state.data.key.is_some() {
+            return true;
+        }
+        // A client with tracking sets its key before it learns that the grant does not count. A client
+        // without tracking is refused by the script, which is the same as sending nothing.
+        if view.is_record_outdated || view.is_count_outdated == Some(true) {
+            self.set_key(state, NOBODY, client.keeps_copies());
+        } else {
+            self.set_key(state, index as u8, client.keeps_copies());
+            state.clients[index].lease = self.ttl;
         }
         true
     }
 
     fn renew(&self, state: &mut State, index: usize) -> bool {
-        let client = &mut state.clients[index];
-        if client.lease == 0 || !client.may_renew {
+        let client = state.clients[index];
+        if client.lease == 0 || client.renewals == Renewals::None {
             return false;
         }
-        client.may_renew = client.trust > 0;
+        if client.renewals == Renewals::WithoutCopies(0) {
+            state.clients[index].renewals = Renewals::None;
+        }
         self.restore(state, index);
-        if state.key.is_some_and(|key| key.is_of(index)) {
-            Self::set_key(state, index, self.renews_copy);
+        if state.data.key.is_some_and(|key| key.is_of(index)) {
+            self.set_key(state, index as u8, client.keeps_copies() && self.renews_copy);
+            state.clients[index].lease = self.ttl;
         }
         true
     }
 
+    /// Restores a missing key, unless the server has evicted nothing, so that it must have been deleted.
     fn restore(&self, state: &mut State, index: usize) {
-        if self.restores && state.has_mark && state.clients[index].keeps_copies {
-            state.key = state.key.or(state.copy);
+        let data = &mut state.data;
+        if data.key.is_some() || !data.has_mark || !state.clients[index].keeps_copies() {
+            return;
+        }
+        if state.has_evicted && self.restores {
+            data.key = data.copy;
+        } else if !state.has_evicted && self.drops_deleted_copy {
+            data.copy = None;
         }
     }
 
-    fn set_key(state: &mut State, index: usize, updates_copy: bool) {
-        state.key = Some(Key { owner: index as u8, left: TTL });
-        state.clients[index].lease = TTL;
-        let is_displacing = state.copy.is_some_and(|copy| !copy.is_of(index));
-        if updates_copy && state.has_mark && state.clients[index].keeps_copies && !is_displacing {
-            state.copy = state.key;
+    fn set_key(&self, state: &mut State, owner: u8, updates_copy: bool) {
+        let data = &mut state.data;
+        data.key = Some(Key { owner, left: self.ttl });
+        let is_displacing = data.copy.is_some_and(|copy| copy.owner != owner);
+        if updates_copy && data.has_mark && !is_displacing {
+            data.copy = data.key;
         }
     }
 
-    /// Formats a path through the state space with one line for each step.
-    fn lines(path: &[(State, Option<Action>)]) -> Vec<String> {
-        let name = |index: usize| ["A", "B"][index];
-        let line = |action: Action| match action {
-            Action::Check(index) => format!("{} checks the node", name(index)),
-            Action::Acquire(index) => format!("{} requests the lock", name(index)),
-            Action::Renew(index) => format!("{} renews its lease", name(index)),
-            Action::CheckByAnother => "another client checks the node".to_owned(),
-            Action::Evict(Victim::Lock) => "the server evicts the lock".to_owned(),
-            Action::Evict(Victim::Other) => "the server evicts a key of the cache".to_owned(),
-            Action::Evict(Victim::Copies) => "the server evicts the copies".to_owned(),
-            Action::Evict(Victim::Mark) => "the server evicts the mark".to_owned(),
-            Action::Tick => "a tick passes".to_owned(),
-        };
-        path.iter().filter_map(|(_, action)| action.map(line)).collect()
+    /// Starts a new server process with `data`, in which the copies keep their age.
+    fn restart(&self, state: &mut State, data: Data, has_quarantine: bool) {
+        let has_restarted = has_quarantine || state.has_restarted || state.quarantine > 0;
+        *state = State { data, has_restarted, clients: state.clients, ..State::default() };
+        state.change_record();
+        // The count starts again at 0, so it may equal the one that a client expects.
+        state.set_counts_outdated(false);
+        for client in &mut state.clients {
+            if !self.has_proxy {
+                *client = Client { lease: client.lease, ..Client::default() };
+            } else if client.keeps_copies() {
+                client.view = None;
+            }
+        }
+    }
+
+    /// Returns whether the first client would get the lock if it asked now.
+    fn grants(&self, state: &State) -> bool {
+        let mut next = *state;
+        self.acquire(&mut next, 0) && next.clients[0].lease > 0
     }
 }
 
@@ -215,42 +208,98 @@ impl Model for EvictionModel {
         vec![State::default()]
     }
 
-    fn actions(&self, _: &State, actions: &mut Vec<Action>) {
-        for index in 0..2 {
-            actions.extend([Action::Check(index), Action::Acquire(index), Action::Renew(index)]);
+    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        let no_eviction = self.changes_policy.then_some(Memory::NoEviction);
+        for memory in [Memory::Ample, Memory::NearlyFull].into_iter().chain(no_eviction) {
+            actions.extend([0, 1].map(|index| Action::Check(index, memory)));
+            actions.push(Action::CheckByAnother(memory));
         }
-        actions
-            .extend([Victim::Lock, Victim::Other, Victim::Copies, Victim::Mark].map(Action::Evict));
-        actions.extend([Action::CheckByAnother, Action::Tick]);
+        for index in 0..2 {
+            actions.extend([Action::Acquire(index), Action::Renew(index)]);
+            actions.extend(self.changes_policy.then_some(Action::Prolong(index)));
+        }
+        actions.extend([Victim::Lock, Victim::Other].map(Action::Evict));
+        if self.evicts_any_key {
+            actions.extend([Victim::Copies, Victim::Mark].map(Action::Evict));
+        }
+        actions.extend(self.deletes.then_some(Action::Delete));
+        actions.extend((self.loses_writes && state.backup.is_none()).then_some(Action::StopSaving));
+        if self.restarts {
+            actions.extend([Action::Restart, Action::RestartEmpty]);
+        }
+        actions.push(Action::Tick);
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = *state;
         match action {
-            Action::Check(index) => {
-                let checked = self.check(&mut next, self.has_older_client && index == 1);
+            Action::Check(index, memory) => {
+                let checked = self.check(&mut next, memory);
                 next.clients[index] = Client { lease: state.clients[index].lease, ..checked };
             }
+            Action::CheckByAnother(memory) => _ = self.check(&mut next, memory),
+            Action::Prolong(index) => self.prolong(&mut next.clients[index]).then_some(())?,
             Action::Acquire(index) => self.acquire(&mut next, index).then_some(())?,
             Action::Renew(index) => self.renew(&mut next, index).then_some(())?,
-            Action::CheckByAnother => _ = self.check(&mut next, false),
-            Action::Evict(victim) => next.evict(victim),
+            Action::Delete => next.delete().then_some(())?,
+            Action::Evict(victim) => {
+                next.evict(victim);
+                if victim == Victim::Copies {
+                    self.replace_start(&mut next);
+                }
+            }
+            Action::StopSaving => next.backup = Some(state.data),
+            Action::Restart => {
+                let saved = state.backup.unwrap_or(state.data);
+                self.restart(&mut next, saved, self.quarantines_saved_data);
+            }
+            Action::RestartEmpty => self.restart(&mut next, Data::default(), true),
             Action::Tick => next.tick(),
         }
+        next.normalize();
         (next != *state).then_some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![
+        let mut properties = vec![
             Property::<Self>::always(EXCLUSIVE, |_, state| {
                 state.clients.iter().any(|client| client.lease == 0)
             }),
-            Property::<Self>::sometimes("only the copy of a lock is left", |_, state| {
-                state.start == Some(0) && state.key.is_none() && state.copy.is_some()
+            Property::<Self>::sometimes("only the copy of a held lock is left", |_, state| {
+                let Data { key, copy, .. } = state.data;
+                let is_copied = copy.is_some_and(|copy| copy.is_of(0));
+                state.data.has_complete_copies() && key.is_none() && is_copied
             }),
-            Property::<Self>::sometimes("B holds the lock after an eviction", |_, state| {
-                state.start.is_some() && state.clients[1].lease > 0
-            }),
-        ]
+            Property::<Self>::sometimes(
+                "a lock is granted while the copies are incomplete",
+                |model, state| {
+                    let is_incomplete = state.data.start.is_some_and(|left| left > 0);
+                    is_incomplete && state.clients[0].keeps_copies() && model.grants(state)
+                },
+            ),
+            Property::<Self>::sometimes(
+                "a lock is granted right after an eviction",
+                |model, state| {
+                    let is_unnoticed = state.has_new_evictions && state.older_leases == 0;
+                    is_unnoticed && state.data.has_complete_copies() && model.grants(state)
+                },
+            ),
+        ];
+        if self.deletes {
+            properties.push(Property::<Self>::sometimes(
+                "a deleted lock is granted although it has a copy",
+                |model, state| {
+                    let has_copy = state.data.has_complete_copies() && state.data.copy.is_some();
+                    has_copy && model.grants(state)
+                },
+            ));
+        }
+        if self.restarts {
+            properties.push(Property::<Self>::sometimes(
+                "the copies are complete when the quarantine after a restart begins",
+                |model, state| state.quarantine == model.ttl && state.data.has_complete_copies(),
+            ));
+        }
+        properties
     }
 }
