@@ -31,6 +31,7 @@ pub(crate) struct ServerInfo {
     pub(crate) role: Role,
     pub(crate) mode: Mode,
     pub(crate) max_memory: u64,
+    pub(crate) used_memory: u64,
     pub(crate) eviction_policy: String,
     pub(crate) is_forbidden_in_scripts: bool,
     /// The fields that a test has replaced, added or (with `None`) removed.
@@ -113,6 +114,7 @@ impl ServerInfo {
             format!("uptime_in_seconds:{}", (now_us - self.started_us) / 1_000_000),
         ];
         let memory = vec![
+            format!("used_memory:{}", self.used_memory),
             format!("maxmemory:{}", self.max_memory),
             format!("maxmemory_policy:{}", self.eviction_policy),
             "lazyfree_pending_objects:0".to_owned(),

@@ -24,7 +24,7 @@ pub(super) struct Member {
     pub(super) expires_at: i64,
 }
 
-/// Returns the length of the quarantine that starts with a set of copies.
+/// Returns how long a set of copies takes to become complete, which is the longest quarantine.
 pub(super) fn eviction_quarantine(max_ttl: Duration) -> Duration {
     EVICTION_RECHECK + max_ttl * 2
 }
@@ -62,19 +62,22 @@ pub(super) fn is_marked(node: &EmbeddedNode) -> bool {
     matches!(count.text().unwrap_or_default().as_bytes(), [b'0', b'0'..=b'9', ..])
 }
 
-/// Returns when clients began to keep copies of their locks, if they keep them.
-pub(super) fn started(node: &EmbeddedNode) -> Option<i64> {
+/// Returns when clients began to keep copies of their locks, if they keep them. `since` is the time in the
+/// membership record.
+pub(super) fn started(node: &EmbeddedNode, since: i64) -> Option<i64> {
     let score: i64 = node.run(&["ZSCORE", COPIES, ""]).text()?.parse().ok()?;
-    (is_marked(node) && node.evicted_keys() > 0).then_some(-score)
+    (is_marked(node) && stored_count(node, since).is_some()).then_some(-score)
 }
 
-/// Returns the stored count of evictions and when a client noticed it, unless that was before `since`, the
-/// time in the membership record.
-pub(super) fn stored_count(node: &EmbeddedNode, since: i64) -> Option<(u64, i64)> {
+/// Returns the stored count of evictions and when a client noticed its latest change, which is 0 if it has
+/// never changed. An entry from before `since` does not count.
+fn stored_count(node: &EmbeddedNode, since: i64) -> Option<(u64, i64)> {
     let stored = node.run(&["GET", EVICTIONS]);
-    let (count, at) = stored.text()?.split_once(' ')?;
-    let at = at.parse().ok().filter(|at| *at >= since)?;
-    Some((count.parse().ok()?, at))
+    let (count, time) = stored.text()?.split_once(' ')?;
+    let count = count.parse().ok()?;
+    let at = time.parse().ok().filter(|at| *at >= since)?;
+    let is_unchanged = time.starts_with('0') || count == 0 && at == since;
+    Some((count, if is_unchanged { 0 } else { at }))
 }
 
 /// Returns when a client noticed the node's latest eviction, or the current time if none has yet.
@@ -88,9 +91,4 @@ pub(super) fn begin_long_ago(node: &EmbeddedNode) {
     let then = node.now_ms() - 600_000;
     node.run(&["ZADD", COPIES, &(-then).to_string(), ""]);
     node.run(&["SET", EVICTIONS, &format!("0{} {then}", node.evicted_keys())]);
-}
-
-/// Records the count of evictions without the mark, as the node check of version 0.2.0 does.
-pub(super) fn remove_mark(node: &EmbeddedNode) {
-    node.run(&["SET", EVICTIONS, &format!("{} {}", node.evicted_keys(), node.now_ms())]);
 }

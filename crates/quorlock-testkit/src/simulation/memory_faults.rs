@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::copies::{self, EVICTION_RECHECK, EVICTIONS, PERMANENT_KEYS};
+use super::copies::{EVICTION_RECHECK, EVICTIONS, PERMANENT_KEYS};
 use super::exemption::Exemption;
 use super::fault::{Kind, Scope};
 use super::nemesis::{Injected, LastingFault, Nemesis};
@@ -39,7 +39,7 @@ impl Nemesis {
                 Kind::ConstantEviction => self.start_constant_evictions(&mut dice),
                 Kind::OutOfMemory => self.run_out_of_memory(&mut dice),
                 Kind::PolicyChange => self.change_policy(&mut dice),
-                Kind::ClientWithoutCopies => self.visit_without_copies(&mut dice),
+                Kind::MemoryUse => self.change_memory_use(&mut dice),
                 _ => None,
             };
             if let Some(length) = injected {
@@ -167,27 +167,17 @@ impl Nemesis {
         Some(Duration::ZERO)
     }
 
-    /// Does what a client of version 0.2.0 does when it connects, which makes the copies of locks useless.
-    fn visit_without_copies(&self, dice: &mut Dice) -> Injected {
-        let mut injected = None;
-        for (node, embedded) in self.world.nodes.iter().enumerate() {
-            if embedded.is_running() && copies::is_marked(embedded) {
-                // The keys that have been evicted are now lost, unless the mark predates a restart.
-                if copies::started(embedded).is_some() {
-                    self.record.record_data_loss(node, self.world.keys(node));
-                }
-                copies::remove_mark(embedded);
-                lock(&self.world.lost_marks).insert(node);
-                injected = Some(Duration::ZERO);
-            }
+    fn change_memory_use(&self, dice: &mut Dice) -> Injected {
+        let fullness = if dice.chance(0.7) { Fullness::NearlyFull } else { Fullness::Spare };
+        for node in self.majority() {
+            self.world.nodes[node].set_used_memory(fullness.used_memory());
         }
-        if injected.is_some() && dice.chance(0.5) {
-            // A new client restores the mark before the others have missed it.
-            for node in 0..self.plan.nodes {
-                self.evict(node, 0.0, dice);
-            }
+        self.counters.note_setting(&fullness);
+        self.record.note(format!("the memory of a majority becomes {fullness:?}"));
+        if dice.chance(0.5) {
+            // A new client begins the copies before the others have checked the nodes again.
             self.world.connect_briefly(dice.number());
         }
-        injected
+        Some(Duration::ZERO)
     }
 }

@@ -39,6 +39,8 @@ pub(super) enum Policy {
 pub(super) enum Fullness {
     /// The server has never evicted a key.
     Spare,
+    /// The server is three quarters full, and no client has noticed that yet.
+    NearlyFull,
     /// The server has evicted a key, and no client has noticed that yet.
     JustFull,
     /// Clients have kept copies since the server's first eviction, and its quarantine has ended.
@@ -108,15 +110,25 @@ impl Fullness {
     fn draw(dice: &mut Dice) -> Self {
         match dice.below(8) {
             0 => Self::JustFull,
-            1 | 2 => Self::Spare,
+            1 => Self::Spare,
+            2 | 3 => Self::NearlyFull,
             _ => Self::LongFull,
+        }
+    }
+
+    pub(super) fn used_memory(self) -> u64 {
+        match self {
+            Self::Spare => 0,
+            Self::NearlyFull => MAX_MEMORY / 4 * 3,
+            Self::JustFull | Self::LongFull => MAX_MEMORY,
         }
     }
 }
 
 impl Server {
     pub(super) fn apply(self, node: &EmbeddedNode) {
-        if self.fullness != Fullness::Spare {
+        node.set_used_memory(self.fullness.used_memory());
+        if matches!(self.fullness, Fullness::JustFull | Fullness::LongFull) {
             // The server may have had another policy at the time.
             Policy::Volatile.apply(node);
             evict_with_a_page(node, |_| false);

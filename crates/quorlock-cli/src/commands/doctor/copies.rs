@@ -1,4 +1,4 @@
-//! Reports how much memory the copies of locks and records take, and how far back they protect records.
+//! Reports whether the copies of locks have begun, how much memory the copies take, and how far back they protect records.
 
 use crate::commands::doctor::facts::{CopiedRecord, Copies, Facts, Node};
 use crate::commands::doctor::findings::{Problem, Severity};
@@ -8,7 +8,14 @@ const MEGABYTE: f64 = 1024.0 * 1024.0;
 
 pub(crate) fn usage(node: &Node, _: &Facts) -> Option<Problem> {
     let server = node.server.as_ref()?;
-    let Copies { bytes, next_to_drop } = server.copies.filter(|copies| copies.bytes > 0)?;
+    let may_evict = server.eviction_policy().may_evict() && !node.access.address.ignores_eviction();
+    let copies = server.copies.filter(|copies| copies.bytes > 0 || may_evict)?;
+    let Copies { bytes, include_locks, next_to_drop } = copies;
+    let locks = if include_locks {
+        "the copies of locks have begun"
+    } else {
+        "the copies of locks have not begun"
+    };
     let mut size = format!("about {:.2} MB", bytes as f64 / MEGABYTE);
     let limit = server.number("maxmemory");
     if limit > 0 {
@@ -16,10 +23,11 @@ pub(crate) fn usage(node: &Node, _: &Facts) -> Option<Problem> {
     }
     let records =
         next_to_drop.map_or_else(|| "all records, and room for more".to_owned(), describe_limit);
-    let why = "The copies restore locks and completion records after an eviction. A record without a \
+    let why = "The copies restore locks and completion records after an eviction. Those of locks \
+               begin when the server is three quarters full. A record without a \
                copy lasts until the server evicts it, and its job can then run again.";
     let problem = Problem::new("copies", Severity::Note, "keeps copies against evictions", why, "");
-    Some(problem.with_detail(format!("{size}, with {records}")))
+    Some(problem.with_detail(format!("{size}, with {records}; {locks}")))
 }
 
 /// Says which records have a copy. A recent record with a short lifetime can be among the first to lose it.

@@ -4,7 +4,7 @@
 -- KEYS[1]  the key of the membership record
 -- ARGV[1]  the server's `maxmemory`
 --
--- Reply: their estimated size in bytes. If the limit on records is reached, two numbers of seconds follow
+-- Reply: their estimated size in bytes, and 1 if the copies of locks have begun or else 0. If the limit on records is reached, two numbers of seconds follow
 -- for the record that loses its copy next: its remaining lifetime, and its age if it states its time.
 
 -- What the server needs for a member of a large sorted set, apart from its text.
@@ -25,12 +25,13 @@ local function size_of(set)
 end
 
 local base = string.gsub(KEYS[1], '^quorlock:marker:', 'quorlock:queue:')
-local reply = { size_of(base .. ':copies') + size_of(base .. HISTORY_SET) }
+local are_locks_copied = has_mark(redis.call('GET', base .. ':evictions'))
+local reply = { size_of(base .. ':copies') + size_of(base .. HISTORY_SET), are_locks_copied and 1 or 0 }
 local member, left = next_to_drop(base .. ':copies', ARGV[1])
 if member then
   local length, rest = string.match(member, '^(%d+):(.*)$')
   local written_at = tonumber(string.match(rest, '^%S+ (%d+)', length + 2))
-  reply[2] = left / 1000
-  reply[3] = written_at and math.max(redis.call('TIME')[1] - written_at / 1000, 0)
+  reply[3] = left / 1000
+  reply[4] = written_at and math.max(redis.call('TIME')[1] - written_at / 1000, 0)
 end
 return reply
