@@ -1,6 +1,6 @@
 //! The steps of the model of evictions, and their descriptions in a counterexample.
 
-use super::state::State;
+use super::state::{State, Victim};
 
 /// A step of a client, identified by its index, or of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,19 +38,6 @@ pub enum Memory {
     NearlyFull,
     /// The policy is `noeviction` at the moment.
     NoEviction,
-}
-
-/// The key that a server evicts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Victim {
-    /// The lock's key.
-    Lock,
-    /// A key of the cache.
-    Other,
-    /// The set of copies, which only an `allkeys` policy evicts.
-    Copies,
-    /// The key with the mark, which only an `allkeys` policy evicts.
-    Mark,
 }
 
 /// Formats a path through the state space with one line for each step and its effect.

@@ -13,8 +13,8 @@ pub mod variants;
 
 use stateright::{Model, Property};
 
-use self::action::{Action, Memory, Victim};
-use self::state::{Client, Data, NOBODY, Renewals, State, View};
+use self::action::{Action, Memory};
+use self::state::{Client, Data, NOBODY, Renewals, State, Victim, View};
 use crate::model::EXCLUSIVE;
 use crate::node::Key;
 

@@ -1,7 +1,19 @@
 //! The state of the server and its two clients, and the steps in which no rule is involved.
 
-use super::action::Victim;
 use crate::node::Key;
+
+/// The key that a server evicts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Victim {
+    /// The lock's key.
+    Lock,
+    /// A key of the cache.
+    Other,
+    /// The set of copies, which only an `allkeys` policy evicts.
+    Copies,
+    /// The key with the mark, which only an `allkeys` policy evicts.
+    Mark,
+}
 
 /// The owner of a key that belongs to no lease.
 pub(super) const NOBODY: u8 = u8::MAX;
