@@ -102,3 +102,13 @@ async fn a_run_is_refused_only_if_too_many_nodes_began_evictable_copies_too_late
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn g9_a_late_run_starts_on_a_nearly_full_server_that_has_evicted_nothing() {
+    let site = Site::new(1, Some("allkeys-lru"));
+    site.sleep_past_due(10 * MINUTE).await;
+    // A restart leaves this entry, because it may have hidden evictions.
+    site.caches.0[0].run(&["SET", super::caches::KEY, "0 0"]);
+    site.caches.0[0].set_used_memory(u64::MAX);
+    assert_eq!(run_next(&mut site.job()).await.unwrap(), FIRST_RUN);
+}

@@ -56,6 +56,12 @@ end
 -- Removes copies that are of no use, because the server cannot evict them, and requests may have stopped.
 local function sweep_copies(are_locks_copied)
   if has_copies() and not first_copy().err then
+    for _, set in ipairs({ copies_key, unused_key .. HISTORY_SET }) do
+      if has_expiry(set) then
+        -- With an expiry, a `volatile` policy could evict the set. Restricted users lack this command.
+        redis.pcall('PERSIST', set)
+      end
+    end
     -- Version 0.3.0 copies a long hold for its whole length. While clients keep no copies of locks, a
     -- release leaves its copy, which must not return at a later eviction.
     shorten_locks(are_locks_copied and now + max_ttl or now - 1)
