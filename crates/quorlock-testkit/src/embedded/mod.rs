@@ -262,9 +262,9 @@ impl EmbeddedNode {
         self.with(|server| server.stats.answered)
     }
 
-    /// Returns the number of commands that released a batch of locks.
-    pub(crate) fn joint_releases(&self) -> u64 {
-        self.with(|server| server.stats.joint_releases)
+    /// Returns the number of commands that ran a batch of several requests.
+    pub(crate) fn batches(&self) -> u64 {
+        self.with(|server| server.stats.batches)
     }
 
     /// Returns the number of open connections. A connection that the client has closed is not

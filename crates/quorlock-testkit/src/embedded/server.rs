@@ -92,8 +92,8 @@ pub(crate) struct Stats {
     pub(crate) accepted: u64,
     pub(crate) commands: u64,
     pub(crate) answered: u64,
-    /// The number of commands that released a batch of locks.
-    pub(crate) joint_releases: u64,
+    /// The number of commands that ran a batch of several requests.
+    pub(crate) batches: u64,
     pub(crate) log: VecDeque<String>,
 }
 
