@@ -47,4 +47,4 @@ end
 local reply = run({ call = call, pcall = try }, ARGV)
 local value, ttl = redis.call('GET', KEYS[1]) or '', redis.call('PTTL', KEYS[1])
 redis.call('PEXPIRE', KEYS[1], 3600000)
-return { { reply, value, ttl, set_ttl }, cost }
+return { { type(reply) == 'table' and reply or { reply }, value, ttl, set_ttl }, cost }

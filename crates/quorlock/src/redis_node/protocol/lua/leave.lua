@@ -6,7 +6,7 @@
 -- ARGV[2]  optional, for `hold_at_least`: end the lease after this many milliseconds instead of
 --          immediately. This never lengthens the lease.
 --
--- Reply: { ended, others, persistent, holder }
+-- Reply: 1 from the fast path, and otherwise { ended, others, persistent, holder }
 --   ended       the number of keys on which this reader had a lease
 --   others      the number of keys that hold something other than a read lock
 --   persistent  how many of the `others` have no expiry

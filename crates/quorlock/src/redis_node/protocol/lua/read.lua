@@ -13,7 +13,8 @@
 --
 -- Reply (only the first changes anything):
 --   { 1, left }  The reader holds every key for at least the TTL. `left` is the smallest remaining
---                time before this call in milliseconds, or 0 if a key had no lease.
+--                time before this call in milliseconds, or 0 if a key had no lease. The fast path
+--                abbreviates this to 1.
 --   { 0, ms }    `acquire` only: a waiting writer blocks new readers for another `ms` milliseconds.
 --   { 0, -2 }    `extend` only: the lease is missing on at least one key.
 --   { -1, -2 }   At least one key holds something other than a read lock.
