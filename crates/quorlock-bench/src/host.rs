@@ -88,7 +88,7 @@ async fn measure_on_redis(case: &Case, program: &Path, contender: Name) -> Measu
     recovery.add_figures(&mut figures, case.max_ttl);
     let renews = matches!(case.load, Load::Held { .. });
     let lacks_tracking = contender == Name::Quorlock
-        && matches!(&case.load, Load::Single { url_query, .. } if url_query.contains("resp2"));
+        && matches!(&case.load, Load::Single(load) if load.url_query.contains("resp2"));
     let scripts_run_set =
         renews || lacks_tracking || contender.acquires_by_script(case.resources());
     note(&mut figures, "commands", after.sent_since(&before, scripts_run_set) as f64);

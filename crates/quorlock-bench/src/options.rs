@@ -37,6 +37,8 @@ Method:
   The `groups` workload uses a Sentinel group or a cluster as the only node, and is skipped without
   real servers.
   The `single` workload uses one server, on which `raw` is a plain SET NX and a release script.
+  In its `irregular` cases, each task pauses for up to 2 ms before a call, and its work yields. In its
+  `blocking` cases, each task is a thread, and `raw` has a connection for each.
 
   The `network` workload uses three nodes or etcd members behind proxies that add a round trip of 1
   or 20 ms, or of 100 ms for a slow node. It compares each case with an ideal lock that hands over

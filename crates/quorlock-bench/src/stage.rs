@@ -22,7 +22,7 @@ use crate::Outcome;
 pub(crate) const METHOD_ARG: &str = "--method-version";
 /// The version of the protocol and the loads. Increase it whenever a change to either makes the
 /// figures of older executables incomparable.
-const METHOD_VERSION: u32 = 6;
+const METHOD_VERSION: u32 = 7;
 pub(crate) const BUILD: &str = if cfg!(debug_assertions) { "debug" } else { "release" };
 
 pub(crate) const READY: &str = "ready";

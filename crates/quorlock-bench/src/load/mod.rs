@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::arrivals::Arrivals;
 pub(crate) use self::contended::{Competition, LockKind, ideal};
-pub(crate) use self::single::Call;
+pub(crate) use self::single::{Call, Single, Threads};
 use crate::Outcome;
 use crate::contender::behind_mutex::BehindMutex;
 use crate::contender::by_hand::Raw;
@@ -32,9 +32,8 @@ pub(crate) enum Load {
     /// `tasks` tasks share one set of connections. Each one repeatedly acquires and releases an
     /// uncontended lock on `resources` resources.
     Cycles { tasks: usize, resources: usize },
-    /// `tasks` tasks repeat `call`, with the code that users write for a single server. `url_query`
-    /// is appended to quorlock's URL.
-    Single { call: Call, tasks: usize, url_query: String },
+    /// Tasks repeat one call, with the code that users write for a single server.
+    Single(Single),
     /// Clients contend for a lock, or for one of several slots.
     Contended(Competition),
     /// `locks` locks are held together and renewed automatically.
@@ -110,9 +109,7 @@ async fn dispatch(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
 async fn run_load<C: Contender>(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
     match job.load {
         Load::Cycles { tasks, resources } => cycles::run::<C>(job, tasks, resources, stage).await,
-        Load::Single { call, tasks, ref url_query } => {
-            single::run(job, call, tasks, url_query, stage).await
-        }
+        Load::Single(ref load) => single::run(job, load, stage).await,
         Load::Contended(competition) => contended::run::<C>(job, competition, stage).await,
         Load::Arrivals(arrivals) => arrivals::run::<C>(job, arrivals, stage).await,
         Load::Held { locks } => held::run(job, locks, stage).await,

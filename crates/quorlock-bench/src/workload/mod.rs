@@ -10,7 +10,7 @@ use clap::value_parser;
 use quorlock_testkit::group::Topology;
 
 use crate::contender::Name;
-use crate::load::{Arrivals, Call, Competition, Load, LockKind};
+use crate::load::{Arrivals, Call, Competition, Load, LockKind, Single, Threads};
 use crate::servers::Memory;
 
 /// The customary size of a Redlock deployment.
@@ -159,7 +159,7 @@ impl Case {
     /// Returns the number of clients that request locks concurrently.
     pub(crate) fn clients(&self) -> usize {
         match self.load {
-            Load::Cycles { tasks, .. } | Load::Single { tasks, .. } => tasks,
+            Load::Cycles { tasks, .. } | Load::Single(Single { tasks, .. }) => tasks,
             Load::Contended(competition) => competition.clients,
             Load::Paced { handles } => handles,
             Load::Waiting { names, .. } => 2 * names,
@@ -174,7 +174,7 @@ impl Case {
     pub(crate) fn resources(&self) -> usize {
         match self.load {
             Load::Cycles { resources, .. } => resources,
-            Load::Single { .. }
+            Load::Single(_)
             | Load::Arrivals(_)
             | Load::Contended(_)
             | Load::Held { .. }
@@ -252,8 +252,8 @@ fn single(scale: Scale) -> Vec<Case> {
     const NO_TRACKING: &str = "?protocol=resp2";
     /// The time after which a waiter begins to send fewer commands.
     const FIRST_SECONDS: Duration = Duration::from_secs(5);
-    let case = |call: Call, tasks: usize, suffix: &str, url_query: &str| {
-        let load = Load::Single { call, tasks, url_query: url_query.to_owned() };
+    let on = |threads: Threads, call: Call, tasks: usize, suffix: &str, url_query: &str| {
+        let load = Load::Single(Single { call, tasks, threads, url_query: url_query.to_owned() });
         Case {
             shown: &[
                 "cycles_per_s",
@@ -267,19 +267,29 @@ fn single(scale: Scale) -> Vec<Case> {
             ..Case::new("single", counted(tasks, "task") + suffix, load, scale)
         }
     };
+    let case = |call, tasks, suffix, query| on(Threads::Workers, call, tasks, suffix, query);
     let mut cases = Vec::new();
-    for tasks in [1, 64] {
+    for tasks in [1, 8, 64, 256] {
         cases.extend([
             case(Call::Lock, tasks, ", tracking", ""),
+            on(Threads::One, Call::Lock, tasks, ", one thread", ""),
+            on(Threads::Blocking, Call::Lock, tasks, ", blocking", ""),
+            case(Call::Irregular, tasks, ", irregular", ""),
+            case(Call::Fenced, tasks, ", fenced", ""),
+            case(Call::Several, tasks, ", three names", ""),
+        ]);
+    }
+    for tasks in [1, 64] {
+        cases.extend([
             Case { memory: Memory::MayEvict, ..case(Call::Lock, tasks, ", may evict", "") },
             Case { memory: Memory::Full, ..case(Call::Lock, tasks, ", full cache", "") },
             case(Call::Denied, tasks, ", denied", ""),
             case(Call::Read, tasks, ", read lock", ""),
+            case(Call::Lock, tasks, ", no tracking", NO_TRACKING),
         ]);
     }
     let waiter = case(Call::Wait, 1, ", waiting without tracking", NO_TRACKING);
     cases.extend([
-        case(Call::Lock, 64, ", no tracking", NO_TRACKING),
         case(Call::Lock, 64, ", no tracking, quarantine=off", "?protocol=resp2&quarantine=off"),
         Case { shown: &["executed_per_s", "server_cpu_share"], window: FIRST_SECONDS, ..waiter },
     ]);
