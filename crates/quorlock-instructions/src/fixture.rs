@@ -29,6 +29,8 @@ const EIGHT: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 pub enum Operation {
     /// Acquires and releases a lock on one resource.
     Plain,
+    /// Runs empty work under a lock on one resource.
+    Run,
     /// Acquires and releases a lock on one resource, with a fencing token.
     Fenced,
     /// Acquires and releases one lock on three resources.
@@ -57,16 +59,30 @@ impl Fixture {
     /// Panics if a request fails, which means that the canned replies do not match what the library
     /// expects.
     pub fn new(operation: Operation) -> Self {
+        Self::with_settings(operation, |builder| builder.seed(1))
+    }
+
+    /// Like [`new`](Self::new), but the handle gets its random numbers from the operating system.
+    ///
+    /// # Panics
+    ///
+    /// Panics under the same conditions as [`new`](Self::new).
+    pub fn unseeded(operation: Operation) -> Self {
+        Self::with_settings(operation, |builder| builder)
+    }
+
+    fn with_settings(
+        operation: Operation,
+        adjust: fn(quorlock::Builder) -> quorlock::Builder,
+    ) -> Self {
         let runtime = Builder::new_current_thread().enable_time().build();
         let runtime = runtime.expect("the runtime should build");
         let nodes = Arc::new(Nodes::default());
-        let redlock = Redlock::builder((1..=5).map(|node| format!("redis://node-{node}")))
+        let builder = Redlock::builder((1..=5).map(|node| format!("redis://node-{node}")))
             .ttl(TTL)
             .time_limit(TIME_LIMIT)
-            .seed(1)
-            .connector(Arc::clone(&nodes) as _)
-            .build();
-        let redlock = redlock.expect("the settings should be valid");
+            .connector(Arc::clone(&nodes) as _);
+        let redlock = adjust(builder).build().expect("the settings should be valid");
         let held = runtime.block_on(redlock.lock("held").into_future());
         let held = held.expect("the fake nodes should grant every request");
         let fixture = Self { runtime, redlock, nodes, operation, held };
@@ -102,6 +118,7 @@ impl Fixture {
         let plain = async |name| redlock.lock(name).await?.release().await;
         let report = match self.operation {
             Operation::Plain => plain("orders:42").await?,
+            Operation::Run => return redlock.lock("orders:42").run(async {}).await,
             Operation::Fenced => redlock.lock("orders:42").fenced().await?.release().await?,
             Operation::Three => redlock.lock(THREE).await?.release().await?,
             Operation::Eight => return try_join_all(EIGHT.map(plain)).await.map(drop),

@@ -1,4 +1,4 @@
-//! The pinned instruction counts: their text format, and their comparison with measured counts.
+//! The pinned counts of instructions and system calls: their text format, and their comparison with measured counts.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,10 +7,10 @@ use std::str::FromStr;
 /// How far a count may differ from its pin, in percent.
 ///
 /// This allows for minor compiler versions and random hash seeds, but is small enough to catch an
-/// extra loop.
+/// extra loop. The counts of system calls are so small that they must be exact.
 const TOLERANCE: u64 = 5;
 
-/// The instruction count of each benchmark, and the compiler that produced the code.
+/// The count of each benchmark, and the compiler that produced the code.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pins {
     /// The compiler version, which affects the counts as much as the source does.
@@ -25,7 +25,7 @@ impl Pins {
         let gone = gone.map(|name| format!("{name}: pinned, but not counted"));
         let counted = found.counts.iter().filter_map(|(name, &count)| {
             let Some(&pin) = self.counts.get(name) else {
-                return Some(format!("{name}: {count} instructions, but no pin"));
+                return Some(format!("{name}: {count} found, but no pin"));
             };
             let (margin, delta) = (pin * TOLERANCE / 100, change(pin, count));
             match count {
@@ -35,7 +35,7 @@ impl Pins {
                 }
                 _ => None,
             }
-            .map(|what| format!("{name}: {pin} instructions expected, {count} found, {what}"))
+            .map(|what| format!("{name}: {pin} expected, {count} found, {what}"))
         });
         gone.chain(counted).collect()
     }
@@ -96,17 +96,14 @@ mod tests {
             assert_eq!(pinned.violations(&pins(&[("a", near)])), [""; 0]);
         }
         let message = |count| pinned.violations(&pins(&[("a", count)])).concat();
-        assert_eq!(
-            message(1051),
-            "a: 1000 instructions expected, 1051 found, +5.10%, which is too many"
-        );
+        assert_eq!(message(1051), "a: 1000 expected, 1051 found, +5.10%, which is too many");
         assert!(message(949).ends_with("-5.10%: update the pin to preserve this improvement"));
     }
 
     #[test]
     fn every_count_has_a_pin_and_every_pin_a_count() {
         let violations = pins(&[("a", 1), ("b", 2)]).violations(&pins(&[("b", 2), ("c", 3)]));
-        assert_eq!(violations, ["a: pinned, but not counted", "c: 3 instructions, but no pin"]);
+        assert_eq!(violations, ["a: pinned, but not counted", "c: 3 found, but no pin"]);
     }
 
     #[test]
