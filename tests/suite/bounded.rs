@@ -63,7 +63,7 @@ impl Figures {
 
 /// The maximum number of allocations for acquiring and releasing a lock on five nodes. Two of them
 /// are made by the measuring program.
-const MAX_ALLOCATIONS: f64 = 17.0;
+const MAX_ALLOCATIONS: f64 = 15.0;
 
 #[test]
 #[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
@@ -71,7 +71,9 @@ fn g7_a_held_lock_uses_no_task_and_at_most_one_kilobyte_until_released() {
     let options = ["--locks", "10000", "--ttl", "900", "--hold", "0"];
     let figures = Figures::measure("held", &options);
     figures.assert_at_most("guard_bytes", 64.0);
-    figures.assert_at_most("bytes_per_lock", 1024.0);
+    // The connections' buffers depend on timing, and are bounded separately.
+    let own = figures.get("bytes_per_lock") - figures.get("bytes_left") / figures.get("locks");
+    assert!(own <= 1024.0, "each lock uses {own} bytes");
     assert_eq!(figures.get("tasks_per_lock"), 0.0);
     figures.assert_at_most("bytes_left", BUFFER_BYTES);
     assert_eq!(figures.get("tasks_left"), 0.0);
