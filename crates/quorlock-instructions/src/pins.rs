@@ -51,7 +51,7 @@ impl Pins {
 }
 
 fn change(pin: u64, count: u64) -> String {
-    format!("{:+.2}%", (count as f64 / pin as f64 - 1.0) * 100.0)
+    format!("{:+.2}%", (count as f64 - pin as f64) / pin.max(1) as f64 * 100.0)
 }
 
 impl FromStr for Pins {
