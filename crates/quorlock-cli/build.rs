@@ -21,7 +21,7 @@ fn main() {
         Ok(text) => text.split('"').find(|word| word.len() == 40).map(|hash| hash[..7].to_owned()),
         Err(_) => git(&["rev-parse", "--short=7", "HEAD"]),
     };
-    let commit = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
+    let commit = commit.map_or_default(|commit| format!(" ({commit})"));
     println!("cargo::rustc-env=QUORLOCK_VERSION={}{commit}", env!("CARGO_PKG_VERSION"));
     println!("cargo::rerun-if-changed=build.rs");
     // The reflog changes with every commit and checkout.

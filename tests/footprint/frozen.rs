@@ -1,7 +1,6 @@
 //! The `frozen` scenario, which measures memory under full load while one node is frozen, and again
 //! after it has resumed.
 
-use std::convert::Infallible;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use crate::load::{self, Counts, WARM_UP, read};
 use crate::memory::Reading;
 use crate::plan::Plan;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 pub(crate) async fn run(plan: &Plan, console: &mut Console) -> Outcome {
     let counts = Counts::new();
@@ -40,7 +39,7 @@ pub(crate) async fn run(plan: &Plan, console: &mut Console) -> Outcome {
     let (first, last, cycles, failed) = tokio::select! {
         biased;
         done = load => done?,
-        never = watch(&mut peak) => match never {},
+        never = watch(&mut peak) => never,
     };
     report("seconds", started.elapsed().as_secs());
     report("cycles_first", plan.cycles);
@@ -64,7 +63,7 @@ pub(crate) async fn run(plan: &Plan, console: &mut Console) -> Outcome {
 }
 
 /// Samples continuously, and keeps the peak byte and task counts in `peak`.
-async fn watch(peak: &mut Reading) -> Infallible {
+async fn watch(peak: &mut Reading) -> ! {
     loop {
         let now = Reading::now();
         peak.bytes = peak.bytes.max(now.bytes);

@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(10);
 /// Together they must take longer than the interval at which the library checks whether a
 /// connection is idle.
 const STABLE_READINGS: u32 = 15;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Returns the total number of allocations and reallocations so far.
 pub(crate) fn allocations() -> usize {

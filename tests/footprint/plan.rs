@@ -10,7 +10,7 @@ use crate::Outcome;
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The `max_ttl` of all handles, and therefore the upper limit for `--ttl`.
-pub(crate) const MAX_TTL: Duration = Duration::from_secs(3_600);
+pub(crate) const MAX_TTL: Duration = Duration::from_hours(1);
 
 /// Returns a builder with the settings that all clients of these nodes must share.
 pub(crate) fn shared_builder(urls: Vec<String>) -> Builder {

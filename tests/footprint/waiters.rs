@@ -20,7 +20,7 @@ use crate::plan::Plan;
 
 /// A retry policy so slow that there are periods in which no task makes an attempt.
 const SLOW_RETRY: Retry = Retry::between(Duration::from_secs(8), Duration::from_secs(16));
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 pub(crate) async fn run(plan: &Plan) -> Outcome {
     report("waiters", plan.waiters);

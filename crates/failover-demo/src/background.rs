@@ -33,7 +33,7 @@ mod tests {
 
     use super::*;
 
-    const WITHIN: Duration = Duration::from_secs(60);
+    const WITHIN: Duration = Duration::from_mins(1);
 
     #[tokio::test]
     async fn work_that_blocks_does_not_stall_the_callers_task() {

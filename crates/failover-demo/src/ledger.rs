@@ -62,7 +62,7 @@ impl Ledger {
 
     /// Returns the path for workers to open. The path is empty after [`unlink`](Self::unlink).
     pub(crate) fn path(&self) -> PathBuf {
-        self.path.as_deref().map(Path::to_owned).unwrap_or_default()
+        self.path.as_deref().map_or_default(Path::to_owned)
     }
 
     /// Unlinks the file. Call this once every worker has opened it. The operating system then frees

@@ -97,8 +97,7 @@ impl fmt::Display for Percentiles {
 /// already waiting holds the lock. `holds` must be the leases on one resource, ordered by start
 /// time.
 pub(crate) fn handovers(holds: &[Hold]) -> impl Iterator<Item = Duration> {
-    holds.windows(2).filter_map(|pair| {
-        let [old, new] = pair else { return None };
+    holds.array_windows().filter_map(|[old, new]| {
         let waiting = new.asked < old.until && new.from >= old.until;
         (old.ended == Ended::Released && waiting).then(|| new.from - old.until)
     })

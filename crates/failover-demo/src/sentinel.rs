@@ -32,7 +32,7 @@ const LOCKERS: [Locker; 2] = [Locker::Plain, Locker::Quorlock];
 /// How long the clients keep running after each change, so that its effect is visible.
 const LINGER: Duration = Duration::from_secs(2);
 /// How long a client may take to get its lock, even on a busy host.
-const GRANT_WITHIN: Duration = Duration::from_secs(60);
+const GRANT_WITHIN: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs the comparison. `backend` is the backend of the demo's nodes, or the reason why that backend

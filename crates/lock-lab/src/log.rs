@@ -55,7 +55,7 @@ impl fmt::Display for Event {
             Self::Denied(why) => write!(f, "is denied: {why}"),
             Self::Released => f.write_str("releases the lock"),
             Self::Wrote { token, accepted } => {
-                let with = token.map(|token| format!(" with token {token}")).unwrap_or_default();
+                let with = token.map_or_default(|token| format!(" with token {token}"));
                 write!(
                     f,
                     "writes{with}: {}",

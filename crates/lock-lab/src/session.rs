@@ -46,7 +46,7 @@ impl Clock {
 
     fn seconds(&self) -> u64 {
         let passed = Duration::from_millis(self.0.passed_ms.load(Ordering::SeqCst));
-        let run = self.0.running_since.get().map(Instant::elapsed).unwrap_or_default();
+        let run = self.0.running_since.get().map_or_default(Instant::elapsed);
         START_TIME_SECS + (passed + run).as_secs()
     }
 }

@@ -18,7 +18,7 @@ async fn start() -> Result<ExitCode, Box<dyn Error>> {
     let date = std::env::args().nth(1).ok_or("usage: nightly DATE")?;
     let redlock =
         Redlock::builder([std::env::var("QUORLOCK_NODES")?]).program("nightly").build()?;
-    let lock = redlock.lock("cron:nightly").max_hold(Duration::from_secs(3600));
+    let lock = redlock.lock("cron:nightly").max_hold(Duration::from_hours(1));
     let result = lock.run_job(&date, job(&date)).await;
     if let Err(error) = redlock.close(Duration::from_secs(10)).await {
         eprintln!("{error}");

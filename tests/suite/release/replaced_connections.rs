@@ -25,7 +25,7 @@ use crate::support::{
     proxied,
 };
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 const LIMIT: Duration = Duration::from_millis(100);
 /// The request timeout in tests with many handles, which share one thread with their proxies. With a
 /// shorter one, a busy machine makes them abandon healthy connections, and reconnecting adds load.

@@ -25,7 +25,7 @@ use redis::aio::MultiplexedConnection;
 pub(crate) const MS: Duration = Duration::from_millis(1);
 /// The `max_ttl` of the test handles. It is long because some tests need keys that do not expire
 /// while they run.
-pub(crate) const MAX_TTL: Duration = Duration::from_secs(3600);
+pub(crate) const MAX_TTL: Duration = Duration::from_hours(1);
 /// The default TTL. It is long enough for a busy machine, and short enough that a test can wait for
 /// a lock to expire.
 pub(crate) const TTL: Duration = Duration::from_secs(2);
@@ -231,7 +231,7 @@ pub(crate) async fn all_vote(redlock: &Redlock, nodes: usize) {
 }
 
 /// A TTL that is longer than any test.
-pub(crate) const MINUTE: Duration = Duration::from_secs(60);
+pub(crate) const MINUTE: Duration = Duration::from_mins(1);
 
 /// Returns a builder for tests that do not depend on timing. Requests do not time out, even on a
 /// busy machine, and locks neither expire nor are renewed during the test.

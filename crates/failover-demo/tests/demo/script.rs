@@ -20,7 +20,7 @@ use nix::{
 use quorlock_testkit::poll::until;
 
 /// The timeout for every wait, which is generous enough for a heavily loaded host.
-const WITHIN: Duration = Duration::from_secs(120);
+const WITHIN: Duration = Duration::from_mins(2);
 
 /// A running demo. Dropping it kills the demo, and the workers then exit on their own.
 struct Demo(Child);

@@ -17,7 +17,7 @@ const WANTED: u64 = 10_240;
 /// proxies need 220.
 const PER_TEST: u64 = 256;
 /// A test that has waited this long starts anyway, since the others may never drop their clusters.
-const MAX_WAIT: Duration = Duration::from_secs(300);
+const MAX_WAIT: Duration = Duration::from_mins(5);
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// Raises the soft limit on open files, once, and returns the limit in effect.

@@ -26,7 +26,7 @@ const CONTAINER_CLUSTERS: usize = 4;
 const PROCESS_CLUSTERS: usize = 8;
 /// The timeout for obtaining a cluster. A whole test suite takes about this long, so a test that
 /// waits longer is probably waiting for a cluster that it holds itself.
-const MAX_WAIT: Duration = Duration::from_secs(300);
+const MAX_WAIT: Duration = Duration::from_mins(5);
 /// How long the clients of an earlier test have to exit before their servers are discarded.
 const CLIENT_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -276,7 +276,7 @@ mod tests {
         }
         let mut child = std::process::Command::new("true").spawn().unwrap();
         let zombie = RunId { pid: child.id(), started: start_time(child.id()).unwrap(), ..this };
-        let timeout = std::time::Duration::from_secs(60);
+        let timeout = std::time::Duration::from_mins(1);
         crate::poll::until(timeout, "the child has exited", || zombie.has_exited().then_some(()));
         child.wait().unwrap();
     }

@@ -69,7 +69,7 @@ pub(crate) struct Server {
 }
 
 /// The initial uptime of a new node, which is longer than any lock lasts.
-const INITIAL_UPTIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const INITIAL_UPTIME: Duration = Duration::from_hours(30 * 24);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum State {

@@ -60,7 +60,7 @@ mod leaves_nothing_behind {
     use quorlock_testkit::poll::until;
 
     /// The timeout for each step, generous enough for a busy host.
-    const TIMEOUT: Duration = Duration::from_secs(120);
+    const TIMEOUT: Duration = Duration::from_mins(2);
 
     #[test]
     #[ignore = "takes minutes of real time, so `.ci/periodic` runs it"]

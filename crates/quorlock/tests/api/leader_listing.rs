@@ -53,7 +53,7 @@ async fn shutdown_signal() {
     let mut terminate = signal(SignalKind::terminate()).expect("the handler should be installed");
     println!("{AWAITS_SIGTERM}");
     // The timeout ends a candidate whose test has failed or was killed.
-    let received = tokio::time::timeout(Duration::from_secs(60), terminate.recv()).await;
+    let received = tokio::time::timeout(Duration::from_mins(1), terminate.recv()).await;
     received.expect("the candidate should have exited by now");
 }
 

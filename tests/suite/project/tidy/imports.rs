@@ -176,7 +176,7 @@ fn resolve(module: &str, path: &str) -> String {
 /// Expands a use tree. For example, `a::{b, c::{d, e}}` becomes `a::b`, `a::c::d` and `a::c::e`.
 fn expanded(path: &str) -> Vec<String> {
     let Some((prefix, rest)) = path.split_once('{') else { return vec![path.to_owned()] };
-    let inner = rest.strip_suffix('}').unwrap_or(rest);
+    let inner = rest.trim_suffix('}');
     let (mut depth, mut parts) = (0, vec![String::new()]);
     for c in inner.chars() {
         depth += i32::from(c == '{') - i32::from(c == '}');

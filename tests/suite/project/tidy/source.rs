@@ -152,7 +152,7 @@ impl Source {
         let lines: Vec<_> = self.text.lines().collect();
         let names = lines.windows(2).filter(|pair| pair[0].trim() == "#[cfg(test)]");
         let names = names.filter_map(|pair| {
-            pair[1].trim_start_matches("pub(crate) ").strip_prefix("mod ")?.strip_suffix(';')
+            pair[1].trim_start_matches("pub(crate) ").strip_circumfix("mod ", ';')
         });
         let (directory, file) = self.path.rsplit_once('/').unwrap_or(("", &self.path));
         let inside = match file.trim_end_matches(".rs") {

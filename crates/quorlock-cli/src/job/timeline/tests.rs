@@ -5,7 +5,7 @@ use quorlock::{Error, InMemory, Redlock};
 
 use super::*;
 
-const GRACE: Duration = Duration::from_secs(300);
+const GRACE: Duration = Duration::from_mins(5);
 const OK: Option<Ending> = Some(Ending::Succeeded(Some(0)));
 const FAILED: Option<Ending> = Some(Ending::Failed(Some(3)));
 
@@ -168,7 +168,7 @@ fn the_grace_period_applies_to_every_run() {
 fn a_slow_job_is_judged_by_its_attempts_and_not_by_the_runs_that_they_overlap() {
     for (ending, outcome) in [(OK, "succeeded"), (FAILED, "failed")] {
         let mut slow = start("*/10 * * * *", "01-01T10:00", ending);
-        slow.end = ending.map(|ending| (ending, Duration::from_secs(25 * 60)));
+        slow.end = ending.map(|ending| (ending, Duration::from_mins(25)));
         let timeline = |now| evidence(std::slice::from_ref(&slow), None, now).timeline(Some(&[]));
         let summary = timeline("01-01T10:26").summary().unwrap();
         assert_eq!((summary.last_ended.unwrap().state.name(), summary.missed), (outcome, 0));

@@ -41,7 +41,7 @@ impl Client {
     /// Runs `doctor` until its report does or does not have a finding for `rule`, and returns the
     /// fix. Witnesses need time to learn of a change.
     async fn await_finding(&self, rule: &str, is_expected: bool) -> String {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_mins(1);
         loop {
             let report = self.doctor().await;
             let fix = finding(&report, rule).and_then(|finding| finding["fix"].as_str());

@@ -10,7 +10,7 @@ use quorlock_testkit::{Backend, Cluster};
 use super::server::{finding, quorlock, report, text, wait_until};
 
 /// The default value of `max_ttl`.
-const MAX_TTL: Duration = Duration::from_secs(60);
+const MAX_TTL: Duration = Duration::from_mins(1);
 
 /// A predicate that selects the commands that the proxy does not forward.
 type Blocked = fn(&[String]) -> bool;

@@ -18,7 +18,7 @@ fn command(line: &str) -> Option<String> {
     if let Some(command) = line.strip_prefix("ExecStart=") {
         return Some(command.to_owned());
     }
-    let list = line.trim().strip_prefix("command: [")?.strip_suffix(']')?;
+    let list = line.trim().strip_circumfix("command: [", ']')?;
     Some(list.replace(", ", " "))
 }
 

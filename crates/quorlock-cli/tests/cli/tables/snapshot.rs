@@ -69,7 +69,7 @@ impl Snapshot {
                 Some(old) if old.value == entry.value => '=',
                 _ => '+',
             };
-            let expiry = entry.hours.map(|hours| format!(" {hours}h")).unwrap_or_default();
+            let expiry = entry.hours.map_or_default(|hours| format!(" {hours}h"));
             changes.insert(format!("{sign}{name}{expiry}"));
         }
         changes

@@ -230,7 +230,7 @@ pub(crate) async fn judge(
 const MAX_GROWTH: f64 = 1.10;
 /// The minimum run length for the memory check. In shorter runs, normal growth during warm-up would
 /// look like a leak.
-const MIN_RUN_LENGTH: Duration = Duration::from_secs(600);
+const MIN_RUN_LENGTH: Duration = Duration::from_mins(10);
 
 /// The mean memory use, in kilobytes, of the first client at the start and end of a run. That
 /// client is never killed.

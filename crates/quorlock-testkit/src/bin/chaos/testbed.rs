@@ -212,7 +212,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The time that a client has to finish its current operations, wait for its pending releases and
 /// exit.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A running client process, which is killed on drop.
 #[derive(Debug)]

@@ -111,7 +111,7 @@ fn select<'a>(
 async fn run_all(scenarios: &[Scenario], options: &Options) -> ExitCode {
     let settings = Settings {
         backend: options.backend,
-        length: Duration::from_secs(60) * options.minutes.into(),
+        length: Duration::from_mins(1) * options.minutes.into(),
         seed: options.seed.unwrap_or_else(|| rand::random::<u32>().into()),
         allowance: Duration::from_secs(options.allowance.into()),
         is_verbose: options.verbose,

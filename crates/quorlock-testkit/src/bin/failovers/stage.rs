@@ -4,7 +4,6 @@
 //! In a partition, side A stays with the old primary, and side B with the majority.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::{LocalBoxFuture, join_all};
@@ -28,7 +27,7 @@ pub(crate) const KEPT: [(&str, Side); 2] = [("kept-by-a", Side::A), ("kept-by-b"
 /// The documented time by which a group's quarantine exceeds `max_ttl`.
 const PAUSE: Duration = Duration::from_millis(1200);
 /// How long the group itself may take to get a working primary.
-const GROUP_TIMEOUT: Duration = Duration::from_secs(120);
+const GROUP_TIMEOUT: Duration = Duration::from_mins(2);
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
 /// Injects the faults of a scenario.
@@ -120,11 +119,11 @@ impl Stage {
         tokio::select! {
             biased;
             played = script(self) => played,
-            never = self.measure_stalls() => match never {},
+            never = self.measure_stalls() => never,
         }
     }
 
-    async fn measure_stalls(&self) -> Infallible {
+    async fn measure_stalls(&self) -> ! {
         loop {
             let due = Instant::now() + POLL_EVERY;
             sleep_until(due).await;

@@ -7,7 +7,7 @@ use crate::error::Error;
 
 pub(super) const PROGRAM: &str = "docker";
 /// The timeout for every command except an image pull. It is generous even on a slow machine.
-pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Runs a command and returns its output.
 pub(super) async fn run(args: &[&str]) -> Result<String, Error> {

@@ -12,7 +12,7 @@ use crate::{notice, platform};
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a pull, which is long enough to download the image at about 200 kbit/s. The
 /// engine reports an unreachable registry much sooner.
-const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const PULL_TIMEOUT: Duration = Duration::from_mins(30);
 /// The delay before a pull is announced, so that a pull that fails immediately prints nothing.
 const ANNOUNCE_PULL_AFTER: Duration = Duration::from_secs(1);
 const REPORT_PULL_EVERY: Duration = Duration::from_secs(30);
@@ -108,7 +108,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_pull_that_takes_five_minutes_is_reported_and_finishes() {
         let mut reports = Vec::new();
-        let pull = timeout(PULL_TIMEOUT, tokio::time::sleep(Duration::from_secs(300)));
+        let pull = timeout(PULL_TIMEOUT, tokio::time::sleep(Duration::from_mins(5)));
         with_progress("image", pull, |line| reports.push(line.to_owned())).await.unwrap();
         assert_eq!(reports.len(), 10, "{reports:?}");
         assert!(reports[0].starts_with("pulling image (1 s so far)"), "{reports:?}");

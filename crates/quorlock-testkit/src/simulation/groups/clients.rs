@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use crate::simulation::plan::Dice;
 use crate::simulation::process::{Process, WallClock};
 
 /// A hold or a wait that outlasts every episode.
-const FOREVER: Duration = Duration::from_secs(3_600);
+const FOREVER: Duration = Duration::from_hours(1);
 
 /// The handles of an episode.
 pub(super) struct Clients<'a> {
@@ -74,7 +73,7 @@ impl<'a> Clients<'a> {
     }
 
     /// Lets two clients compete for a lock that is never released, and two for a busy one.
-    pub(super) async fn work(&self, mut dice: Dice) -> Infallible {
+    pub(super) async fn work(&self, mut dice: Dice) -> ! {
         let [first, second, third, _] = &self.strict;
         let busy = dice.millis(500, 8_000);
         let tasks = [
@@ -86,12 +85,7 @@ impl<'a> Clients<'a> {
         select_all(tasks.map(Box::pin)).await.0
     }
 
-    async fn hold_repeatedly(
-        &self,
-        redlock: &Redlock,
-        name: &'static str,
-        hold: Duration,
-    ) -> Infallible {
+    async fn hold_repeatedly(&self, redlock: &Redlock, name: &'static str, hold: Duration) -> ! {
         loop {
             let guard = match redlock.lock(name).wait_for(FOREVER).fenced().await {
                 Ok(guard) => Rc::new(guard),

@@ -124,7 +124,7 @@ impl Sentinels {
             while let Ok(Some((frame, length))) = decode(&received) {
                 received.drain(..length);
                 let command = words(frame).unwrap_or_default();
-                let subcommand = command.get(1).map(Vec::as_slice).unwrap_or_default();
+                let subcommand = command.get(1).map_or_default(Vec::as_slice);
                 replies.extend(self.reply(number, &sentinel, subcommand).encode(Protocol::Resp2));
             }
             sleep(sentinel.delay).await;

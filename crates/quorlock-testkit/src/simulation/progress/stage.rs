@@ -26,7 +26,7 @@ use crate::simulation::plan::Dice;
 use crate::simulation::world::READ_LOCK_PREFIX;
 
 /// The wait timeout that stands for none.
-const UNLIMITED: Duration = Duration::from_secs(3_600);
+const UNLIMITED: Duration = Duration::from_hours(1);
 /// The shortest time for one iteration of a task, so that time advances even without latency.
 const SHORTEST_ITERATION: Duration = Duration::from_millis(1);
 

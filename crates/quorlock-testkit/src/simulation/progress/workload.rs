@@ -59,7 +59,7 @@ pub(super) struct Task {
 }
 
 /// A hold that outlasts every episode.
-pub(super) const FOREVER: Duration = Duration::from_secs(3_600);
+pub(super) const FOREVER: Duration = Duration::from_hours(1);
 
 impl Task {
     /// Returns a task that makes one call.

@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use super::TestResult;
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_failovers");
 

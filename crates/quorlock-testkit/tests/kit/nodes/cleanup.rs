@@ -19,7 +19,7 @@ const ROLE: &str = "QUORLOCK_TESTKIT_HELPER";
 pub(crate) const HEARTBEAT: &str = "QUORLOCK_TESTKIT_HEARTBEAT";
 pub(crate) const STARTED: &str = "helper has nodes at ";
 /// The reaper makes three passes, and shares the container engine with the other tests.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
+const CLEANUP_TIMEOUT: Duration = Duration::from_mins(1);
 /// Each poll runs two commands on that engine, so frequent polls would delay the reaper.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -141,7 +141,7 @@ async fn a_slow_link_delays_replies_until_it_is_healed() -> TestResult {
 async fn a_clock_jump_expires_keys_and_healing_reverses_the_jump() -> TestResult {
     for backend in backends().await? {
         let cluster = Cluster::builder(1).backend(backend).start().await?;
-        let fault = Fault::JumpClock(0, ClockJump::Forward, Duration::from_secs(60));
+        let fault = Fault::JumpClock(0, ClockJump::Forward, Duration::from_mins(1));
         if !fault.available(&cluster) {
             skip(format!("the {backend} backend uses the host's clock"));
             continue;

@@ -12,7 +12,7 @@ use crate::quorum::membership::membership_key;
 use crate::runtime::clock::saturating_add;
 
 /// The largest accepted difference between the host's clock and a node's clock.
-pub(super) const MAX_DIFFERENCE: Duration = Duration::from_secs(5 * 60);
+pub(super) const MAX_DIFFERENCE: Duration = Duration::from_mins(5);
 /// How long to wait for a node while the other nodes' replies are not conclusive.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 

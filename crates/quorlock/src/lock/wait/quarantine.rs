@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn each_kind_of_call_waits_for_its_own_kinds_of_quarantine() {
-        let left = Duration::from_secs(60);
+        let left = Duration::from_mins(1);
         let short = Obstacle { ends_in: Some(left / 2), ..Obstacle::default() };
         let long = Obstacle { ends_in: Some(left), ..short };
         let [plain, other] = [true, false].map(|is_plain| CallKind::Command { is_plain });

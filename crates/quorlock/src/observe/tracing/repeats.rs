@@ -15,7 +15,7 @@ const BURST: u32 = 2;
 /// How long a series must pause before its first summary. This doubles with each summary.
 pub(super) const FIRST_DELAY: Duration = Duration::from_secs(5);
 /// The longest delay of a summary. A series ends when it has paused for this long.
-const MAX_DELAY: Duration = Duration::from_secs(60);
+const MAX_DELAY: Duration = Duration::from_mins(1);
 /// With this many series, a new problem counts as a repeat, because a server can vary its errors
 /// without limit.
 const MAX_SERIES: usize = 16;

@@ -70,7 +70,7 @@ fn read_ipv6(address: &str) -> Result<String, &'static str> {
 /// Parses the name that a certificate must match. This is a host name, or an IP address with
 /// optional brackets.
 pub(super) fn read_certificate_name(text: &str) -> Result<String, &'static str> {
-    let address = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    let address = text.strip_circumfix('[', ']').unwrap_or(text);
     address
         .parse::<IpAddr>()
         .map_or_else(|_| read_host_name(text), |address| Ok(address.to_string()))

@@ -4,7 +4,6 @@
 //! a server that refuses the subscription may still renew and release locks, and the connection's
 //! name changes after the handshake.
 
-use std::convert::Infallible;
 use std::future::pending;
 
 use crate::error::NodeErrorKind;
@@ -21,7 +20,7 @@ pub(super) async fn repeat_refused_steps(
     tokio::select! {
         biased;
         why = repeat_subscription(dialer, connection) => why,
-        never = repeat_renames(dialer, connection) => match never {},
+        never = repeat_renames(dialer, connection) => never,
     }
 }
 
@@ -40,7 +39,7 @@ async fn repeat_subscription(dialer: &Dialer, connection: &Connection) -> NodeEr
 }
 
 /// Other clients rely on the name to tell whether this one may hold locks (`core/peers.rs`).
-async fn repeat_renames(dialer: &Dialer, connection: &Connection) -> Infallible {
+async fn repeat_renames(dialer: &Dialer, connection: &Connection) -> ! {
     loop {
         connection.pending_steps.rename_refused().await;
         dialer.node.sleep(RECHECK).await;

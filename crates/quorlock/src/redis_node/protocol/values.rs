@@ -59,7 +59,7 @@ fn flatten_into(reply: Value, strings: &mut Vec<String>) {
         Value::Nil => {}
         Value::Okay => strings.push("OK".to_owned()),
         Value::Int(number) => strings.push(number.to_string()),
-        Value::BulkString(bytes) => strings.push(String::from_utf8_lossy(&bytes).into_owned()),
+        Value::BulkString(bytes) => strings.push(String::from_utf8_lossy_owned(bytes)),
         Value::SimpleString(text) | Value::VerbatimString { text, .. } => strings.push(text),
         Value::Array(parts) | Value::Set(parts) => {
             for part in parts {

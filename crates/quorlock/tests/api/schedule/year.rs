@@ -26,7 +26,7 @@ use super::{HOUR, HostClock, MINUTE, SECOND, memory_at, utc};
 use crate::scale::scaled;
 
 /// The most by which a clock can be ahead without the nodes noticing.
-const TOLERANCE: Duration = Duration::from_secs(5 * 60);
+const TOLERANCE: Duration = Duration::from_mins(5);
 
 /// The message of the errors and panics that are injected.
 const BUG: &str = "a bad row";

@@ -13,7 +13,7 @@ use crate::{TURN_LENGTH, TURNS_RESOURCE};
 /// The pause after a call has given up because there was no quorum.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The pause between turns with [`Plant::StopsWaiting`].
-const PLANTED_PAUSE: Duration = Duration::from_secs(60);
+const PLANTED_PAUSE: Duration = Duration::from_mins(1);
 
 /// Acquires the lock, holds it briefly, and immediately requests it again. Never returns.
 pub(super) async fn take_turns(redlock: &Redlock, store: &Store, plant: Option<Plant>) {
