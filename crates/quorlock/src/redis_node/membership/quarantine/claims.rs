@@ -42,7 +42,7 @@ pub(super) struct Findings {
     /// The record, if an earlier run set its `SINCE` time. It is saved here because later runs only
     /// report that the record is unchanged.
     pub(super) written: Option<String>,
-    /// See [`NodeCheck::has_forgotten`].
+    /// See `NodeCheck::has_forgotten`.
     pub(super) has_forgotten: bool,
     /// Whether a group's tenure has just been confirmed, so that the next run needs no roll call.
     pub(super) is_confirmed: bool,
