@@ -113,7 +113,9 @@ impl Source {
         let selects = self.text.match_indices("select! {").filter(|(at, found)| {
             let line = self.text[..*at].rsplit('\n').next().unwrap_or_default();
             let is_code = !line.trim_start().starts_with("//");
-            is_code && !self.text[at + found.len()..].trim_start().starts_with("biased;")
+            is_code
+                && !line.ends_with("cfg_")
+                && !self.text[at + found.len()..].trim_start().starts_with("biased;")
         });
         let number = |at: usize| self.text[..at].lines().count();
         selects.map(|(at, _)| self.at(number(at), "`select!` without `biased;`")).collect()
