@@ -9,7 +9,7 @@
 export CARGO_INCREMENTAL=0 QUORLOCK_SCALE=full QUORLOCK_LIST_SKIPS=1
 target=${CARGO_TARGET_DIR:-$PWD/target}
 # The models are too slow without optimization, so their tests have their own step.
-without_models=(--skip node_model:: --skip group_model::)
+without_models=(--skip node_model:: --skip group_model:: --skip eviction_model::)
 
 # Runs a command that needs the programs of the test build.
 with_programs() {
