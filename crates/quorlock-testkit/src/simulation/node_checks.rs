@@ -23,7 +23,7 @@ pub(super) fn returned_locks(world: &World, node: usize) -> Vec<(Key, Result<Exe
         if world.is_restored(node, key) {
             return Ok(Exemption::RestoredKey);
         }
-        if world.has_copy(node, key) && !world.quarantined_for(node).is_zero() {
+        if world.has_copy(node, key) && !world.unsettled_for(node).is_zero() {
             return Ok(Exemption::StaleCopy);
         }
         let Key { key, left, .. } = key;
