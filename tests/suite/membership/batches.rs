@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use quorlock::seam::scripts;
 use quorlock::{Error, Guard, Redlock};
-use quorlock_testkit::embedded::{EmbeddedNode, Reply};
+use quorlock_testkit::command_proxy::{Action, intercept};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
 use quorlock_testkit::simulation::Dice;
 use quorlock_testkit::{scaled, seed};
 use tokio::time::sleep;
@@ -187,6 +188,24 @@ async fn g1_a_batch_without_tracking_grants_nothing_after_a_loss_of_data() {
         assert!(results.iter().all(Result::is_err), "loss {index}: {results:?}");
         assert!(matches!(redlock.try_lock("b").await, Err(Error::Quarantined { .. })));
     }
+}
+
+/// twemproxy runs a script on the server of its first key, where the other locks of a batch may not belong.
+#[tokio::test(start_paused = true)]
+async fn acquires_are_not_batched_behind_a_proxy_that_hangs_up_on_the_handshake() {
+    let caches = Caches::new(1);
+    // A direct client loads the script, which this proxy could not do.
+    caches.connected(Path::InScript).await;
+    let rule = |words: &[String]| match &*words[0] {
+        "HELLO" | "CLIENT" => Action::HangUp(b""),
+        _ => Action::Forward,
+    };
+    let proxy = intercept(&PipeNet::new(caches.0.clone()), rule);
+    let redlock = caches.builder("").connector(proxy).build().unwrap();
+    redlock.connect().await.unwrap();
+    let (results, scripts) = lock_together(&caches.0[0], &redlock).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(scripts, 3);
 }
 
 #[tokio::test(start_paused = true)]
