@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorlock::Error;
-use quorlock::seam::cli::job::Policy;
+use quorlock::seam::cli::job::{Patience, Policy};
 use quorlock::seam::run_job_with_policy;
 use tokio::time::sleep;
 
@@ -71,8 +71,12 @@ impl Job {
     fn policy(&self) -> Option<Policy> {
         match self.caller {
             Caller::RunJob => None,
-            Caller::Scheduler => Some(Policy::for_scheduler()),
-            Caller::Cli => Some(Policy::for_cli(2 * self.wait, Some(self.wait))),
+            Caller::Scheduler => Some(Policy::fail_fast()),
+            Caller::Cli => Some(Policy::new(Patience {
+                for_nodes: Some(2 * self.wait),
+                for_holder: Some(self.wait),
+                ..Patience::default()
+            })),
         }
     }
 }
