@@ -9,7 +9,10 @@ end
 -- Removes the expired ones among the `oldest` members. A request adds at most two members per key, so
 -- examining as many keeps up with any number of dead clients.
 local function sweep(set, oldest, now)
-  for i = oldest[1] == '' and 3 or 1, #oldest, 2 do
+  local first = oldest[1] == '' and 3 or 1
+  -- A copy has two members, each with its score, and must not be split.
+  local last = #oldest - (#oldest - first + 1) % 4
+  for i = first, last, 2 do
     if expiry_of_score(oldest[i + 1]) >= now then
       break
     end
