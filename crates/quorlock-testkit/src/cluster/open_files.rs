@@ -4,6 +4,7 @@
 //! tests exceed. The test kit raises it. If the hard limit is low as well, tests take turns.
 
 use std::cell::RefCell;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,8 @@ const WANTED: u64 = 10_240;
 /// The number of file descriptors reserved for one test. Ten clients of five embedded nodes behind
 /// proxies need 220.
 const PER_TEST: u64 = 256;
-/// A test that has waited this long starts anyway, since the others may never drop their clusters.
+/// If no test has had a turn for this long, the waiting ones start anyway, since the running ones may never
+/// drop their clusters.
 const MAX_WAIT: Duration = Duration::from_mins(5);
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
@@ -51,16 +53,51 @@ impl Drop for ThreadReservation {
 /// test that needs several does not wait for itself.
 pub(crate) async fn reserve() -> Option<Arc<Reservation>> {
     static TESTS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(concurrent_tests()));
+    static TURNS: AtomicU64 = AtomicU64::new(0);
     thread_local!(static HELD: ThreadReservation = const { ThreadReservation(RefCell::new(Weak::new())) });
     let new = || Some(Arc::new(Reservation(Mutex::new(Some(TESTS.try_acquire().ok()?)))));
+    let mut stall = Stall::new(TURNS.load(Ordering::Relaxed), Instant::now());
     // This is real time even if the test has paused tokio's clock.
-    let deadline = Instant::now() + MAX_WAIT;
-    while Instant::now() < deadline {
+    while stall.length(TURNS.load(Ordering::Relaxed), Instant::now()) < MAX_WAIT {
         if let Some(reservation) = HELD.with(|held| held.0.borrow().upgrade()).or_else(new) {
             HELD.with(|held| held.0.replace(Arc::downgrade(&reservation)));
+            TURNS.fetch_add(1, Ordering::Relaxed);
             return Some(reservation);
         }
         tokio::time::sleep(POLL_EVERY).await;
     }
     None
+}
+
+/// Measures for how long no test has had a turn. A test's own wait can be much longer, because turns are
+/// not taken in order.
+struct Stall {
+    turns: u64,
+    since: Instant,
+}
+
+impl Stall {
+    fn new(turns: u64, since: Instant) -> Self {
+        Self { turns, since }
+    }
+
+    fn length(&mut self, turns: u64, now: Instant) -> Duration {
+        if turns != self.turns {
+            *self = Self::new(turns, now);
+        }
+        now.saturating_duration_since(self.since)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_turn_of_another_test_restarts_the_limit_on_waiting() {
+        let start = Instant::now();
+        let mut stall = Stall::new(0, start);
+        assert_eq!(stall.length(1, start + MAX_WAIT), Duration::ZERO);
+        assert_eq!(stall.length(1, start + 2 * MAX_WAIT), MAX_WAIT);
+    }
 }
