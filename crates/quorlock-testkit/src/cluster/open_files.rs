@@ -4,7 +4,6 @@
 //! tests exceed. The test kit raises it. If the hard limit is low as well, tests take turns.
 
 use std::cell::RefCell;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -53,15 +52,19 @@ impl Drop for ThreadReservation {
 /// test that needs several does not wait for itself.
 pub(crate) async fn reserve() -> Option<Arc<Reservation>> {
     static TESTS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(concurrent_tests()));
-    static TURNS: AtomicU64 = AtomicU64::new(0);
+    static LAST_TURN: Mutex<Option<Instant>> = Mutex::new(None);
     thread_local!(static HELD: ThreadReservation = const { ThreadReservation(RefCell::new(Weak::new())) });
-    let new = || Some(Arc::new(Reservation(Mutex::new(Some(TESTS.try_acquire().ok()?)))));
-    let mut stall = Stall::new(TURNS.load(Ordering::Relaxed), Instant::now());
+    let last_turn = || LAST_TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    let new = || {
+        let permit = TESTS.try_acquire().ok()?;
+        *last_turn() = Some(Instant::now());
+        Some(Arc::new(Reservation(Mutex::new(Some(permit)))))
+    };
     // This is real time even if the test has paused tokio's clock.
-    while stall.length(TURNS.load(Ordering::Relaxed), Instant::now()) < MAX_WAIT {
+    let started = Instant::now();
+    while Instant::now() < deadline(started, *last_turn()) {
         if let Some(reservation) = HELD.with(|held| held.0.borrow().upgrade()).or_else(new) {
             HELD.with(|held| held.0.replace(Arc::downgrade(&reservation)));
-            TURNS.fetch_add(1, Ordering::Relaxed);
             return Some(reservation);
         }
         tokio::time::sleep(POLL_EVERY).await;
@@ -69,24 +72,10 @@ pub(crate) async fn reserve() -> Option<Arc<Reservation>> {
     None
 }
 
-/// Measures for how long no test has had a turn. A test's own wait can be much longer, because turns are
-/// not taken in order.
-struct Stall {
-    turns: u64,
-    since: Instant,
-}
-
-impl Stall {
-    fn new(turns: u64, since: Instant) -> Self {
-        Self { turns, since }
-    }
-
-    fn length(&mut self, turns: u64, now: Instant) -> Duration {
-        if turns != self.turns {
-            *self = Self::new(turns, now);
-        }
-        now.saturating_duration_since(self.since)
-    }
+/// Returns when a waiting test starts without a reservation. Turns are not taken in order, so a long wait
+/// alone does not show that the running tests are stuck.
+fn deadline(started: Instant, last_turn: Option<Instant>) -> Instant {
+    started.max(last_turn.unwrap_or(started)) + MAX_WAIT
 }
 
 #[cfg(test)]
@@ -94,10 +83,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_turn_of_another_test_restarts_the_limit_on_waiting() {
-        let start = Instant::now();
-        let mut stall = Stall::new(0, start);
-        assert_eq!(stall.length(1, start + MAX_WAIT), Duration::ZERO);
-        assert_eq!(stall.length(1, start + 2 * MAX_WAIT), MAX_WAIT);
+    fn only_a_later_turn_of_another_test_postpones_the_deadline() {
+        let earlier = Instant::now();
+        let later = earlier + MAX_WAIT;
+        assert_eq!(deadline(earlier, Some(later)), later + MAX_WAIT);
+        assert_eq!(deadline(later, Some(earlier)), later + MAX_WAIT);
+        assert_eq!(deadline(earlier, None), earlier + MAX_WAIT);
     }
 }
