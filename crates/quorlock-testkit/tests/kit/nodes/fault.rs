@@ -10,6 +10,10 @@ use quorlock_testkit::{Backend, Cluster, Error, Fault, skip};
 
 use super::{SILENCE, TestResult, backends, client, run_id, until};
 
+async fn ping(cluster: &Cluster, index: usize) -> redis::RedisResult<()> {
+    super::ping(&cluster.urls()[index]).await
+}
+
 async fn responds(cluster: &Cluster, index: usize) -> bool {
     super::responds(&cluster.urls()[index]).await
 }
@@ -38,7 +42,7 @@ async fn a_canceled_restart_neither_leaks_a_server_nor_breaks_the_next_one() -> 
             until("the abandoned server replies", async || responds(&cluster, 0).await).await;
             if restarts_again {
                 node.restart().await?;
-                assert!(responds(&cluster, 0).await);
+                ping(&cluster, 0).await?;
             }
             node.crash().await?;
             assert!(!responds(&cluster, 0).await, "{restarts_again}");
@@ -60,7 +64,7 @@ async fn a_silencing_fault_silences_one_node_until_it_is_healed() -> TestResult 
 
             fault.inject(&cluster).await?;
             assert!(!responds(&cluster, 1).await, "{backend}: {fault} had no effect");
-            assert!(responds(&cluster, 0).await, "{backend}: {fault} affected another node");
+            assert_eq!(ping(&cluster, 0).await, Ok(()), "{backend}: {fault} affected another node");
 
             fault.heal(&cluster).await?;
             until("the node replies again", async || responds(&cluster, 1).await).await;
@@ -83,12 +87,12 @@ async fn a_container_can_be_partitioned_without_a_proxy_or_a_restart() -> TestRe
     fault.inject(&cluster).await?;
     fault.inject(&cluster).await?;
     assert!(!responds(&cluster, 1).await);
-    let ping = redis::Cmd::ping();
-    let pinging = ping.exec_async(&mut connection);
+    let request = redis::Cmd::ping();
+    let pinging = request.exec_async(&mut connection);
     assert!(!matches!(tokio::time::timeout(SILENCE, pinging).await, Ok(Ok(()))));
 
     fault.heal(&cluster).await?;
-    assert!(responds(&cluster, 1).await);
+    ping(&cluster, 1).await?;
     assert_eq!(run_id(cluster.node(1)).await?, before);
     Ok(())
 }
@@ -176,7 +180,7 @@ async fn an_unavailable_fault_is_an_error_and_changes_nothing() -> TestResult {
                 "{backend}: {refused:?}"
             );
         }
-        assert!(responds(&cluster, 0).await);
+        ping(&cluster, 0).await?;
     }
     Ok(())
 }

@@ -47,11 +47,16 @@ async fn client(url: &str) -> redis::RedisResult<MultiplexedConnection> {
     redis::Client::open(url)?.get_multiplexed_async_connection_with_config(&config).await
 }
 
-/// Returns `true` if a new connection gets a prompt reply to `PING`. Connecting alone proves
-/// nothing, because some firewalls accept connections to unused addresses.
+/// Sends `PING` on a new connection, and allows for a busy machine. Connecting alone proves nothing,
+/// because some firewalls accept connections to unused addresses.
+async fn ping(url: &str) -> redis::RedisResult<()> {
+    redis::Cmd::ping().exec_async(&mut client(url).await?).await
+}
+
+/// Returns `true` if [`ping`] succeeds within [`SILENCE`]. A healthy node can take longer, so use
+/// this only to poll, or to show that a node is silent.
 async fn responds(url: &str) -> bool {
-    let pinging = async { redis::Cmd::ping().exec_async(&mut client(url).await?).await };
-    matches!(tokio::time::timeout(SILENCE, pinging).await, Ok(Ok(())))
+    matches!(tokio::time::timeout(SILENCE, ping(url)).await, Ok(Ok(())))
 }
 
 async fn run_id(node: &Node) -> Result<String, Error> {
