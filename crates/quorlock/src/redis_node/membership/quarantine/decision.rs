@@ -56,14 +56,14 @@ impl Checker {
                 return Eligibility::Refused(self.expected.mismatch(&joined.record, remedy));
             }
         }
-        if let Some(policy) = &joined.eviction_policy
+        if let Some(policy) = joined.evictions.policy_name()
             && self.expected.eviction == Eviction::Refuse
         {
-            let failure = Failure::with_source(NodeErrorKind::MayEvict, policy.clone());
+            let failure = Failure::with_source(NodeErrorKind::MayEvict, policy.to_owned());
             return Eligibility::Refused(failure);
         }
         let left = (self.expected.max_ttl + self.pause()).saturating_sub(joined.intact_for);
-        if let Some(at_risk) = joined.protection.quarantine() {
+        if let Some(at_risk) = joined.evictions.quarantine() {
             let until = saturating_add(now, left.max(at_risk));
             let reason = EVICTION_REASON.into();
             return Eligibility::Quarantined { until, reason, kind: QuarantineKind::AfterEviction };
@@ -99,12 +99,9 @@ impl Checker {
         if !joined.is_accepted() {
             return RecordView { changes, is_tracked, ..RecordView::default() };
         }
-        let with_count = |evicted_keys| {
-            let (key, value) = (self.expected.record_key.clone(), joined.record.clone());
-            Some(Arc::new(ExpectedRecord { key, value, process_check, evicted_keys }))
-        };
-        let record = with_count(joined.protection.count_to_compare());
-        let record_when_overdue = with_count(joined.protection.count_when_overdue());
-        RecordView { changes, is_tracked, record, record_when_overdue }
+        let (key, value) = (self.expected.record_key.clone(), joined.record.clone());
+        let evicted_keys = joined.evictions.count_to_compare();
+        let record = Some(Arc::new(ExpectedRecord { key, value, process_check, evicted_keys }));
+        RecordView { changes, is_tracked, record }
     }
 }

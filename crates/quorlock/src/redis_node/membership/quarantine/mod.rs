@@ -27,7 +27,7 @@ use self::claims::Findings;
 use self::script::{Tracking, load_wrapped_scripts};
 use crate::error::Failure;
 use crate::quorum::membership::ExpectedMembership;
-use crate::quorum::settings::{EVICTION_RECHECK, OtherMaxTtl};
+use crate::quorum::settings::OtherMaxTtl;
 use crate::redis_node::address::Address;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::Connection;
@@ -177,7 +177,7 @@ impl Checker {
             let reply = self.run_script_in_tenure(connection, findings).await;
             // Only the first run may sweep, because a sweep makes every other client check again.
             findings.claim.take_if(|claim| matches!(claim, Claim::NewTracker));
-            let (joined, tracking) = match reply {
+            let (mut joined, tracking) = match reply {
                 Ok(reply) => reply,
                 Err(failure) => {
                     let is_rejected = failure.is_server_reply() && !failure.suggests_failover();
@@ -218,9 +218,10 @@ impl Checker {
                 continue;
             }
             findings.note(&joined);
-            let may_lack_scripts = findings.connecting_since.is_some()
-                || !node.copies().is_some_and(|it| it.include_locks());
-            if joined.copies_locks()
+            joined.evictions.note_check(active_at);
+            let may_lack_scripts =
+                findings.connecting_since.is_some() || node.evictions().lock_copies().is_none();
+            if joined.evictions.lock_copies().is_some()
                 && may_lack_scripts
                 && connection.handshake != Handshake::Minimal
             {
@@ -236,17 +237,11 @@ impl Checker {
             let server = || Box::new(LastServer { record: joined.record.clone(), active_at });
             let check = NodeCheck {
                 eligibility: self.decide(&joined, findings.users, node.clock.now()),
-                eviction_policy: joined.eviction_policy.clone(),
-                protection: joined.protection,
-                repeat_at: joined
-                    .protection
-                    .expires()
-                    .then(|| saturating_add(active_at, EVICTION_RECHECK)),
+                evictions: joined.evictions.clone(),
                 wrote_record: findings.written.as_ref() == Some(&joined.record),
                 has_forgotten: findings.has_forgotten,
                 server: joined.is_accepted().then(server),
                 pause: joined.pause(node.clock.now()),
-                copies: joined.copies.clone(),
                 view: self.view(&joined, tracking, changes),
             };
             return (check, is_late || is_claim_stale);
