@@ -45,7 +45,7 @@ impl Builder {
                 .map_err(|source| Error::NoRandomness { source: Arc::new(source) })?,
         });
         let client = uuid::Builder::from_random_bytes(entropy.bytes()).into_uuid();
-        let names = names(&addresses, settings.node_names.as_deref())?;
+        let names = names(&addresses, settings.node_names.as_deref().filter(|_| nodes.is_none()))?;
         let expected = match &nodes {
             Some(_) => None,
             None => settings.expected_membership(names.iter().cloned())?,
