@@ -10,6 +10,7 @@ use quorlock_testkit::scaled;
 use super::listings::{code, listing};
 use super::production::{Client, EarlierRun, MAX_TTL_SECONDS, PASSWORD};
 use super::server::{APP_KEYS, Server, quorlock, text, wait_until};
+use crate::support::Started;
 
 const PAGE: &str = "maintenance.md";
 
@@ -136,46 +137,135 @@ fn the_records_survive_the_loss_of_every_host_in_turn() {
     earlier.assert_survives_restart(&client, &mut servers);
 }
 
+/// Returns the command of "Stop all clients" that begins with `start`.
+fn step(start: &str) -> &'static str {
+    code(PAGE, "Stop all clients", start)
+}
+
+/// What step 4 of "Stop all clients" has found.
+#[derive(Debug, Default, PartialEq)]
+struct Overlooked {
+    has_connection: bool,
+    has_lock: bool,
+}
+
+/// Follows steps 2 to 4 of "Stop all clients".
+fn retire(old: &Client, servers: &[Server]) -> Overlooked {
+    old.run(step("quorlock export"));
+    old.await_votes();
+    for server in servers {
+        assert_eq!(text(&server.shell(step("redis-cli"))), "OK\n");
+    }
+    if servers.iter().any(|server| !server.has_info("maxmemory_policy:noeviction")) {
+        thread::sleep(Duration::from_secs(MAX_TTL_SECONDS));
+        // A full cache can evict a lock at any time.
+        servers.iter().for_each(evict_all);
+    }
+
+    let has_lock = !old.run(&format!("{} --json", step("quorlock locks"))).is_empty();
+    let list: Vec<_> = step("CLIENT LIST").split(' ').collect();
+    let clients = servers.iter().map(|server| server.query::<String>(&list).unwrap());
+    let has_connection = clients.collect::<String>().contains(step("name="));
+    let status = text(&old.shell(step("quorlock status")).output().unwrap());
+    let retired = status.lines().filter(|line| line.contains("record is `retired`"));
+    assert!(retired.count() >= servers.len(), "{status}");
+    Overlooked { has_connection, has_lock }
+}
+
+/// Follows the rest of "Stop all clients". The first `kept` of `servers` are old ones.
+fn switch(old: &Client, servers: &[Server], kept: usize) -> Client {
+    for server in &servers[..kept] {
+        assert!(server.delete_membership_record());
+    }
+    let new = old.with_nodes(servers);
+    new.await_votes();
+    new.run(step("quorlock import"));
+    assert!(new.run(step("quorlock jobs")).contains("earlier"));
+    for server in servers {
+        let reply = server.shell("redis-cli -n 3 EXISTS 'quorlock:done:lock:job earlier'");
+        assert_eq!(text(&reply), "1\n", "every node should have the record");
+    }
+    new
+}
+
+/// Lets the copies of a full cache begin, and pretends that they began long ago.
+fn skip_wait_for_copies(client: &Client, server: &Server) {
+    client.shell("quorlock status").output().unwrap();
+    let output = server.shell("redis-cli -n 3 ZADD quorlock:queue:lock::copies XX -1 ''");
+    assert_eq!(text(&output), "0\n");
+}
+
+fn evict_all(server: &Server) {
+    server.run_line("SET page data EX 600");
+    server.run_line("CONFIG SET maxmemory 1");
+    wait_until("no key has an expiry", || {
+        let keyspace: String = server.query(&["INFO", "keyspace"]).unwrap();
+        keyspace.matches("expires=").count() == keyspace.matches("expires=0").count()
+    });
+    server.run_line("CONFIG SET maxmemory 1gb");
+}
+
 /// Follows "Stop all clients" from `count` shared servers, of which `kept` remain, beside `added` new
 /// ones.
 fn change_nodes(count: usize, kept: usize, added: usize) {
     println!("{count} nodes, {kept} kept, {added} added");
-    let step = |start| code(PAGE, "Stop all clients", start);
     let Some(mut servers) = Server::several(count) else { return };
+    let added = Server::several(added).unwrap();
     let old = Client::of(&servers);
     let earlier = EarlierRun::record(&old, &servers);
-    let mut removed = servers.split_off(kept);
-    servers.extend(Server::several(added).unwrap());
 
-    thread::sleep(Duration::from_secs(MAX_TTL_SECONDS));
-    old.run(step("quorlock export"));
+    assert_eq!(retire(&old, &servers), Overlooked::default());
+    let mut removed = servers.split_off(kept);
+    servers.extend(added);
+    let new = switch(&old, &servers, kept);
     for server in &mut removed {
         server.fill(&[]);
         server.run_line(step("ACL DELUSER"));
         server.run_line(step("CONFIG REWRITE"));
+        assert!(server.delete_membership_record());
         server.restart();
         assert_eq!(server.app_keys(), APP_KEYS);
-    }
-    for (index, server) in servers.iter().enumerate() {
-        assert_eq!(server.delete_membership_record(), index < kept);
-    }
-    let new = old.with_nodes(&servers);
-    if kept == 0 {
-        new.run(&format!("{} --yes", step("quorlock bootstrap")));
-    }
-    new.run(step("quorlock import"));
-    if kept == 0 {
-        // This fails during a quarantine.
-        new.run("quorlock status");
-    }
-    assert!(new.run(step("quorlock jobs")).contains("earlier"));
-    for server in &servers {
-        let reply = server.shell("redis-cli -n 3 EXISTS 'quorlock:done:lock:job earlier'");
-        assert_eq!(text(&reply), "1\n", "every node should have the record");
     }
 
     earlier.assert_survives_restart(&new, &mut servers);
     old.assert_refused();
+}
+
+/// Moves away from `server` while an overlooked job is running there. Returns what has revealed the job.
+fn leave_with_overlooked_job(server: Server) -> Overlooked {
+    let (old_servers, new_servers) = ([server], Server::several(1).unwrap());
+    let old = Client::of(&old_servers);
+    skip_wait_for_copies(&old, &old_servers[0]);
+    let earlier = EarlierRun::record(&old, &old_servers);
+    let job = "exec quorlock run --wait-for-nodes 60s slow -- sh -c 'echo ready; exec sleep 600'";
+    let job = Started::new(&mut old.shell(job));
+    assert_eq!(job.line(), "ready");
+
+    let overlooked = retire(&old, &old_servers);
+    drop(job);
+    wait_until("the lock of the killed job has expired", || {
+        assert!(old_servers[0].delete_membership_record());
+        skip_wait_for_copies(&old, &old_servers[0]);
+        retire(&old, &old_servers) == Overlooked::default()
+    });
+    earlier.assert_remembered(&switch(&old, &new_servers, 0));
+    old.assert_refused();
+    overlooked
+}
+
+#[test]
+fn leaving_a_dedicated_server_finds_an_overlooked_job() {
+    let Some(server) = Server::production("") else { return };
+    let overlooked = leave_with_overlooked_job(server);
+    assert_eq!(overlooked, Overlooked { has_connection: true, has_lock: true });
+}
+
+#[test]
+fn leaving_a_full_cache_finds_an_overlooked_job_whose_key_was_evicted() {
+    let config = "maxmemory 1gb\nmaxmemory-policy volatile-ttl";
+    let Some(server) = Server::production(config) else { return };
+    evict_all(&server);
+    assert!(leave_with_overlooked_job(server).has_connection);
 }
 
 #[test]
@@ -201,8 +291,7 @@ fn leaving_a_shared_server_refuses_an_overlooked_client_of_the_default_user() {
     let old = Client::of(&servers).with("USERNAME", "default");
     assert!(old.run_job("earlier").is_some());
 
-    let retire = code(PAGE, "Stop all clients", "redis-cli");
-    assert_eq!(text(&servers[0].shell(retire)), "OK\n");
+    assert_eq!(text(&servers[0].shell(step("redis-cli"))), "OK\n");
     old.assert_refused();
     servers[0].restart();
     old.assert_refused();
