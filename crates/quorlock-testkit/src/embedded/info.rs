@@ -98,65 +98,82 @@ impl ServerInfo {
         Self { version: "7.0.15", port: 6379, eviction_policy, ..Self::default() }
     }
 
-    /// Returns the sections of `INFO` in the same order as a real server.
+    /// Returns the `wanted` sections of `INFO`, in the same order as a real server.
     pub(crate) fn sections(
         &self,
         keyspace: &Keyspace,
         now_us: i64,
         tracking: TrackingStats,
-    ) -> [(&'static str, Vec<String>); 8] {
-        let server = vec![
-            format!("redis_version:{}", self.version),
-            format!("redis_mode:{}", self.mode.name()),
-            format!("run_id:{}", self.run_id),
-            format!("tcp_port:{}", self.port),
-            format!("server_time_usec:{now_us}"),
-            format!("uptime_in_seconds:{}", (now_us - self.started_us) / 1_000_000),
-        ];
-        let memory = vec![
-            format!("used_memory:{}", self.used_memory),
-            format!("maxmemory:{}", self.max_memory),
-            format!("maxmemory_policy:{}", self.eviction_policy),
-            "lazyfree_pending_objects:0".to_owned(),
-            format!("lazyfreed_objects:{}", self.lazily_freed),
-        ];
-        let stats = vec![
-            format!("total_commands_processed:{}", self.executed),
-            format!("evicted_keys:{}", self.evicted_keys),
-            format!("tracking_total_keys:{}", tracking.keys),
-            format!("tracking_total_items:{}", tracking.items),
-        ];
-        let replication = vec![
-            format!("role:{}", if self.role == Role::Master { "master" } else { "slave" }),
-            "connected_slaves:0".to_owned(),
-            format!("master_replid:{}", self.replication_id),
-            format!("master_replid2:{}", self.second_replication_id),
-        ];
-        let cluster = vec![format!("cluster_enabled:{}", u8::from(self.mode == Mode::Cluster))];
-        let counts = self.called.iter().map(|name| format!("cmdstat_{name}:calls=1")).collect();
+        wanted: impl Fn(&str) -> bool,
+    ) -> impl Iterator<Item = (&'static str, Vec<String>)> {
+        let server = || {
+            vec![
+                format!("redis_version:{}", self.version),
+                format!("redis_mode:{}", self.mode.name()),
+                format!("run_id:{}", self.run_id),
+                format!("tcp_port:{}", self.port),
+                format!("server_time_usec:{now_us}"),
+                format!("uptime_in_seconds:{}", (now_us - self.started_us) / 1_000_000),
+            ]
+        };
+        let memory = || {
+            vec![
+                format!("used_memory:{}", self.used_memory),
+                format!("maxmemory:{}", self.max_memory),
+                format!("maxmemory_policy:{}", self.eviction_policy),
+                "lazyfree_pending_objects:0".to_owned(),
+                format!("lazyfreed_objects:{}", self.lazily_freed),
+            ]
+        };
+        let stats = || {
+            vec![
+                format!("total_commands_processed:{}", self.executed),
+                format!("evicted_keys:{}", self.evicted_keys),
+                format!("tracking_total_keys:{}", tracking.keys),
+                format!("tracking_total_items:{}", tracking.items),
+            ]
+        };
+        let replication = || {
+            vec![
+                format!("role:{}", if self.role == Role::Master { "master" } else { "slave" }),
+                "connected_slaves:0".to_owned(),
+                format!("master_replid:{}", self.replication_id),
+                format!("master_replid2:{}", self.second_replication_id),
+            ]
+        };
+        let cluster = || vec![format!("cluster_enabled:{}", u8::from(self.mode == Mode::Cluster))];
+        let counts = || self.called.iter().map(|name| format!("cmdstat_{name}:calls=1")).collect();
+        let clients = || vec![format!("tracking_clients:{}", tracking.clients)];
+        // Every acquire asks for one section, so build the others only if an override may belong to them.
+        let section = |name, lines: &dyn Fn() -> Vec<String>| {
+            (name, if wanted(name) || !self.overrides.is_empty() { lines() } else { Vec::new() })
+        };
         let mut sections = [
-            ("Server", server),
-            ("Clients", vec![format!("tracking_clients:{}", tracking.clients)]),
-            ("Memory", memory),
-            ("Stats", stats),
-            ("Replication", replication),
-            ("Commandstats", counts),
-            ("Cluster", cluster),
-            ("Keyspace", databases(keyspace, now_us / 1000)),
+            section("Server", &server),
+            section("Clients", &clients),
+            section("Memory", &memory),
+            section("Stats", &stats),
+            section("Replication", &replication),
+            section("Commandstats", &counts),
+            section("Cluster", &cluster),
+            section("Keyspace", &|| databases(keyspace, now_us / 1000)),
         ];
         for (field, value) in &self.overrides {
             let prefix = format!("{field}:");
-            for (_, lines) in &mut sections {
-                lines.retain(|line| !line.starts_with(&prefix));
+            let mut home = if field.starts_with("cmdstat_") { "Commandstats" } else { "Server" };
+            for (name, lines) in &mut sections {
+                if let Some(index) = lines.iter().position(|line| line.starts_with(&prefix)) {
+                    lines.remove(index);
+                    home = name;
+                }
             }
-            let home = if field.starts_with("cmdstat_") { "Commandstats" } else { "Server" };
             let section = sections.iter_mut().find(|(name, _)| *name == home);
             section
                 .expect("the section is listed above")
                 .1
                 .extend(value.map(|value| prefix + value));
         }
-        sections
+        sections.into_iter().filter(move |(name, _)| wanted(name))
     }
 }
 

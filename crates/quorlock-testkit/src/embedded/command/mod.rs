@@ -386,10 +386,8 @@ fn info(view: &mut View<'_>, args: &Args) -> Outcome {
         "Commandstats" => names(&["all", "everything", name]),
         _ => args.len() == 1 || names(&["all", "default", "everything", name]),
     };
-    let sections = view.info.sections(view.keyspace, view.now_us, view.tracking_stats());
+    let sections = view.info.sections(view.keyspace, view.now_us, view.tracking_stats(), wanted);
     let wanted: Vec<String> = sections
-        .into_iter()
-        .filter(|(name, _)| wanted(name))
         .map(|(name, lines)| {
             let lines: Vec<String> = lines.iter().map(|line| format!("{line}\r\n")).collect();
             format!("# {name}\r\n{}", lines.concat())
