@@ -15,6 +15,7 @@ mod migration;
 mod migration_page;
 mod node_log;
 mod observers;
+mod pending_records;
 mod run;
 mod run_job;
 mod run_once;

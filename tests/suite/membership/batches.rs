@@ -12,7 +12,7 @@ use quorlock_testkit::simulation::Dice;
 use quorlock_testkit::{scaled, seed};
 use tokio::time::sleep;
 
-use super::caches::{COPIES, Caches, KEY, Path, SECOND, cache_with_copies};
+use super::caches::{COPIES, Caches, KEY, Path, SECOND, cache_with_copies, evict_other_key};
 use crate::support::MS;
 
 const NAMES: [&str; 5] = ["a", "a b", "1:a", "é", "0123456789"];
@@ -209,12 +209,12 @@ async fn acquires_are_not_batched_behind_a_proxy_that_hangs_up_on_the_handshake(
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_are_sent_alone_once_the_server_has_refused_a_batch() {
+async fn a_batch_loads_its_script_again() {
     let caches = cache_with_copies().await;
     let (node, redlock) = (&caches.0[0], caches.connected(Path::Tracking).await);
     node.flush_scripts();
-    // At first, the batch and each request find their script missing.
-    for expected in [1 + 3 + 3, 3] {
+    // Only the first batch has to be repeated.
+    for expected in [2, 1] {
         let (results, scripts) = lock_together(node, &redlock).await;
         assert_eq!(scripts, expected);
         node.evict(|_| true);
@@ -223,6 +223,37 @@ async fn requests_are_sent_alone_once_the_server_has_refused_a_batch() {
             assert!(guard.unwrap().release().await.unwrap().is_confirmed());
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_are_sent_alone_once_the_server_has_refused_a_batch_unless_a_name_was_forbidden() {
+    let refusals = [
+        ("CROSSSLOT Keys in request don't hash to the same slot", 3),
+        ("NOPERM No permissions to access a key", 1),
+    ];
+    for (refusal, later_scripts) in refusals {
+        let caches = Caches::new(1);
+        let rule = Action::reject(refusal).on("forbidden");
+        let connector = intercept(&PipeNet::new(caches.0.clone()), rule);
+        let redlock = caches.builder("?protocol=resp2").connector(connector).build().unwrap();
+        redlock.connect().await.unwrap();
+        let calls = ["allowed", "forbidden"].map(|name| redlock.try_lock(name).into_future());
+        let results = join_all(calls).await;
+        assert!(results[0].is_ok() && results[1].is_err(), "{refusal}: {results:?}");
+        let (_guards, scripts) = lock_together(&caches.0[0], &redlock).await;
+        assert_eq!(scripts, later_scripts, "{refusal}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_batch_that_compares_the_count_grants_nothing_after_an_eviction() {
+    let caches = Caches::new(1);
+    let (node, redlock) = (&caches.0[0], caches.connected(Path::InScript).await);
+    evict_other_key(node);
+    let (results, _) = lock_together(node, &redlock).await;
+    assert!(results.iter().all(Result::is_err), "{results:?}");
+    sleep(SECOND).await;
+    assert_eq!(node.keys(), [""; 0], "the discarded grant is undone");
 }
 
 #[tokio::test(start_paused = true)]

@@ -29,7 +29,8 @@ pub(crate) async fn contended_lock() -> (Vec<EmbeddedNode>, quorlock::Guard, Red
 
 /// Returns the highest number of attempts to acquire `r` that any one node has received.
 pub(crate) fn rounds(nodes: &[EmbeddedNode]) -> usize {
-    let is_attempt = |line: &&String| line.starts_with("SET r ");
+    let is_poll = |line: &str| line.contains(" r ") && line.contains(" count-only ");
+    let is_attempt = |line: &&String| line.starts_with("SET r ") || is_poll(line);
     nodes.iter().map(|node| node.log().iter().filter(is_attempt).count()).max().unwrap_or_default()
 }
 

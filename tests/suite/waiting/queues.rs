@@ -133,8 +133,8 @@ async fn a_handle_stops_queueing_once_its_competitors_are_gone() {
         costs.push(commands(&nodes) - before);
         guard.release().await.unwrap();
     }
-    assert!(costs[0] > 5, "the first call should check the queue: {costs:?}");
-    assert_eq!(costs[1..], [5, 5], "the later calls should send one SET per node");
+    assert!(costs[0] > 10, "the first call should check the queue: {costs:?}");
+    assert_eq!(costs[1..], [10, 10], "the later calls should send only SET and INFO");
 }
 
 #[tokio::test(start_paused = true)]

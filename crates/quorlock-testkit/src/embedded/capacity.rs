@@ -1,10 +1,15 @@
 //! Models the finite capacity of a server, which all of its connections share.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use quorlock::seam::scripts;
 use tokio::time::Instant;
 
 use super::reply::Args;
+
+/// How many commands cost a real server as much as the short script of a plain lock's poll.
+const POLL_COST: u32 = 3;
 
 /// The time that a node's commands take. By default, they take none.
 ///
@@ -21,7 +26,11 @@ impl Capacity {
     /// Adds the time of a command that arrives at `now` to the backlog.
     pub(super) fn spend(&mut self, args: &Args, now: Instant) {
         let is_script = args[0].to_ascii_lowercase().starts_with(b"eval");
-        let cost = if is_script { self.per_script } else { self.per_command };
+        let cost = match is_script {
+            true if is_plain_poll(args) => self.per_command * POLL_COST,
+            true => self.per_script,
+            false => self.per_command,
+        };
         self.busy_until = Some(now + self.backlog(now) + cost);
     }
 
@@ -34,6 +43,14 @@ impl Capacity {
     pub(super) fn clear(&mut self) {
         self.busy_until = None;
     }
+}
+
+/// Returns whether a script call is an overloaded handle's attempt at an exclusive lock without fencing.
+fn is_plain_poll(args: &Args) -> bool {
+    static HASH: LazyLock<String> =
+        LazyLock::new(|| sha1_smol::Sha1::from(scripts::ACQUIRE).digest().to_string());
+    let is_acquire = args.get(1).is_some_and(|hash| hash == HASH.as_bytes());
+    is_acquire && args.last().is_some_and(|last| last.starts_with(b"count-only"))
 }
 
 #[cfg(test)]

@@ -46,6 +46,7 @@ pub(crate) fn attempt_direct(
             &params.spec,
             time_limit,
             params.hurry.as_deref(),
+            params.is_overload_poll,
             lock_value,
             start,
         )
@@ -203,7 +204,17 @@ async fn repeat_once(
 ) -> Result<Acquired, AcquireFailure> {
     let now = client.nodes.clock.now();
     let left = end.saturating_duration_since(now);
-    algorithm::acquire(&client.nodes, &params.spec, left, None, client.new_lock_value(), now).await
+    let lock_value = client.new_lock_value();
+    algorithm::acquire(
+        &client.nodes,
+        &params.spec,
+        left,
+        None,
+        params.is_overload_poll,
+        lock_value,
+        now,
+    )
+    .await
 }
 
 fn is_voting(node: &dyn Node) -> bool {

@@ -1,6 +1,5 @@
 //! Turns the reply of `join.lua` into the node's eligibility, and into what later grants must compare.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Checker;
@@ -97,11 +96,11 @@ impl Checker {
         };
         let is_tracked = tracking == Tracking::Active;
         if !joined.is_accepted() {
-            return RecordView { changes, is_tracked, ..RecordView::default() };
+            return RecordView::new(changes, is_tracked, None);
         }
         let (key, value) = (self.expected.record_key.clone(), joined.record.clone());
         let evicted_keys = joined.evictions.count_to_compare();
-        let record = Some(Arc::new(ExpectedRecord { key, value, process_check, evicted_keys }));
-        RecordView { changes, is_tracked, record }
+        let record = ExpectedRecord { key, value, process_check, evicted_keys };
+        RecordView::new(changes, is_tracked, Some(record))
     }
 }

@@ -109,7 +109,7 @@ impl Checker {
         let until = saturating_add(node.clock.now(), left);
         let reason = "its clients are changing their `max_ttl`".into();
         let eligibility = Eligibility::Quarantined { until, reason, kind: QuarantineKind::Regular };
-        let view = RecordView { changes, ..RecordView::default() };
+        let view = RecordView::new(changes, false, None);
         NodeCheck { eligibility, view, ..NodeCheck::default() }
     }
 

@@ -7,12 +7,12 @@
 -- ARGV[1]  the lock value
 -- ARGV[2]  the TTL in milliseconds
 -- ARGV[3]  optional: the membership record that the client expects
--- ARGV[4]  optional: `record-only` (see `same_process.lua`)
+-- ARGV[4]  optional: see `same_process.lua`
 --
 -- Reply:
 --    1  Granted. Every key holds the lock value.
 --    0  Denied, because at least one key exists. Nothing was changed.
---   -2  The membership record or the server process has changed. Nothing was written.
+--   -2  The server may have lost a lock. The keys may have been set, so the client releases them.
 
 local locks = ARGV[3] and #KEYS - 1 or #KEYS
 if ARGV[3] and not is_same_process(KEYS[#KEYS], ARGV[3]) then
@@ -21,4 +21,7 @@ end
 if locks > 1 and redis.call('EXISTS', unpack(KEYS, 1, locks)) > 0 then
   return 0
 end
-return set_all(KEYS, locks) and 1 or 0
+if not set_all(KEYS, locks) then
+  return 0
+end
+return ARGV[3] and has_evicted(ARGV[3]) and -2 or 1

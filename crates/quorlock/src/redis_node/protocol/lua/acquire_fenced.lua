@@ -14,12 +14,12 @@
 --          counters are raised to at least this value, unless it is implausibly high.
 -- ARGV[4]  how long to keep the counters, in milliseconds
 -- ARGV[5]  optional: the membership record that the client expects
--- ARGV[6]  optional: `record-only` (see `same_process.lua`)
+-- ARGV[6]  optional: see `same_process.lua`
 --
 -- Reply, unless `acquire_fenced_fast_path.lua` has already returned:
 --   { 1, counter }  Granted. Every key holds the lock value, and every counter is `counter`.
 --   { 0, 0 }        Denied, because at least one key exists. Nothing was changed.
---   { -2, 0 }       The membership record or the server process has changed. Nothing was written.
+--   { -2, 0 }       The server may have lost a lock. Nothing was written.
 --   an error        A counter cannot be raised. No lock key was set.
 
 local locks = math.floor(#KEYS / 2)
@@ -28,6 +28,9 @@ if ARGV[5] and not is_same_process(KEYS[#KEYS], ARGV[5]) then
 end
 if redis.call('EXISTS', unpack(KEYS, 1, locks)) > 0 then
   return { 0, 0 }
+end
+if ARGV[5] and has_evicted(ARGV[5]) then
+  return { -2, 0 }
 end
 
 local counter = 0

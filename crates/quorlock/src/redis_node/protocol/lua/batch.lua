@@ -17,12 +17,12 @@
 --    1  The lock was granted or released.
 --    2  The release found a different value.
 --    3  The server rejected the acquire's `SET`. The client sends the request alone to learn why.
---   -2  The acquire has found that the server may have lost a lock.
+--   -2  The acquire has found that the server may have lost a lock. Its key may have been set.
 
 local base, max_ttl, started, record = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local set = base ~= '' and base .. ':copies'
 local codes, are_all_done = {}, true
-local may_grant, now, scored_ttl, score
+local may_grant, is_count_same, now, scored_ttl, score
 
 for i = 1, record == '' and #KEYS or #KEYS - 1 do
   local key, own, ttl, code = KEYS[i], ARGV[2 * i + 3], ARGV[2 * i + 4], 1
@@ -60,6 +60,11 @@ for i = 1, record == '' and #KEYS or #KEYS - 1 do
       end
       redis.call('ZADD', set, score, name, score, name .. ' ' .. own)
     end
+  end
+  if code == 1 and not is_release and record ~= '' then
+    -- A server evicts nothing during a script, so the first grant's count applies to all.
+    is_count_same = is_count_same or not has_evicted(record)
+    may_grant, code = is_count_same, is_count_same and 1 or -2
   end
   codes[i], are_all_done = code, are_all_done and code == 1
 end

@@ -9,7 +9,7 @@
 --          `repair` does not, and is sent only after a quorum has renewed the lease in the same
 --          round.
 -- ARGV[4]  optional, `acquire` only: the membership record that the client expects
--- ARGV[5]  optional: `record-only` (see `same_process.lua`)
+-- ARGV[5]  optional: see `same_process.lua`
 --
 -- Reply (only the first changes anything):
 --   { 1, left }  The reader holds every key for at least the TTL. `left` is the smallest remaining
@@ -18,7 +18,7 @@
 --   { 0, ms }    `acquire` only: a waiting writer blocks new readers for another `ms` milliseconds.
 --   { 0, -2 }    `extend` only: the lease is missing on at least one key.
 --   { -1, -2 }   At least one key holds something other than a read lock.
---   { -2, 0 }    The membership record or the server process has changed.
+--   { -2, 0 }    The server may have lost a lock.
 --
 -- A request that arrives after its release leaves an entry for at most one TTL, which delays
 -- writers but admits nobody.
@@ -46,6 +46,8 @@ if missing then
   return { 0, -2 }
 elseif blocked_for > 0 then
   return { 0, blocked_for }
+elseif ARGV[4] and has_evicted(ARGV[4]) then
+  return { -2, 0 }
 end
 
 for i = 1, locks do
