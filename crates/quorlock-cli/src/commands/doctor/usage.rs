@@ -9,7 +9,7 @@ pub(crate) const MOVE_LOCKS: &str =
     "move the locks to dedicated servers\n(\"Stop all clients\" in docs/maintenance.md)";
 
 /// The number of keys without an expiry above which a server is assumed to hold application data.
-/// quorlock stores only three such keys per prefix.
+/// quorlock stores only four such keys per prefix.
 const MAX_OWN_PERSISTENT_KEYS: u64 = 100;
 
 /// What a server is used for, as far as the clients' ACL user can tell.
