@@ -1,6 +1,6 @@
 //! Implements `quorlock export`, which streams each node's copy of the records into a file.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, IsTerminal, stdout};
 use std::mem::take;
 use std::path::PathBuf;
@@ -15,7 +15,9 @@ use quorlock::seam::cli::{MAX_KEY_BYTES, RESERVED_PREFIX, majority};
 use super::destination::Destination;
 use super::format::{Header, Trailer, to_line};
 use super::node::{Node, argument, number};
-use super::record::{BATCH_SIZE, Entry, Kind, MAX_NUMBER, MAX_VALUE_BYTES, NAMESPACES, Record};
+use super::record::{
+    BATCH_SIZE, Entry, Kind, MAX_NUMBER, MAX_VALUE_BYTES, NAMESPACES, Record, split_key,
+};
 use super::report::{Omission, Progress, counted};
 use crate::commands::locks::PAGE_SIZE;
 use crate::config::ConfigArgs;
@@ -156,6 +158,7 @@ async fn export_node(node: &mut Node<'_>, output: &mut Output<'_>) -> Result<(),
     let mut scheduled_histories = BTreeSet::new();
     // These come first, because the scan would miss one that is evicted while it runs.
     let copied = node.store.copied_keys(RESERVED_PREFIX).await?;
+    let mut copied_jobs = BTreeMap::new();
     let mut keys = Vec::from_iter(copied.iter().cloned());
     let mut cursor = Some(argument(0));
     loop {
@@ -167,6 +170,9 @@ async fn export_node(node: &mut Node<'_>, output: &mut Output<'_>) -> Result<(),
                     if history.entries.iter().filter_map(Entry::attempt).any(|it| it.plan.is_some())
                     {
                         scheduled_histories.insert(key.clone());
+                    }
+                    if copied.contains(key) {
+                        copied_jobs.extend(list_entry(&history, node.prefix));
                     }
                     output.add_set(history).await?;
                 }
@@ -189,14 +195,42 @@ async fn export_node(node: &mut Node<'_>, output: &mut Output<'_>) -> Result<(),
         cursor = Some(next).filter(|it| it != b"0");
         keys = reply.filter(|key| !copied.contains(key)).collect();
     }
+    // The list of jobs has no copy, so a cache may have evicted it.
+    let own_list = [JOB_INDEX_PREFIX, node.prefix].concat().into_bytes();
+    if !copied_jobs.is_empty() {
+        lists.insert(own_list.clone());
+    }
     for key in lists {
-        let list = read_set(node, &key, Kind::JobList).await?;
+        let mut list = read_set(node, &key, Kind::JobList).await?;
+        if key == own_list {
+            add_missing_jobs(&mut list, take(&mut copied_jobs));
+        }
         for part in split_list(list, &scheduled_histories) {
             output.add_set(part).await?;
         }
     }
     node.check_identity(&identity).await?;
     Ok(())
+}
+
+/// Returns the name of the job that has this `history`, and when the history expires.
+fn list_entry(history: &Record, prefix: &str) -> Option<(String, u64)> {
+    let (_, name) = split_key(history.key.as_slice(), prefix)?;
+    Some((str::from_utf8(name).ok()?.to_owned(), history.expires_at_ms?))
+}
+
+/// Adds those of `jobs` that `list` lacks, and makes the list last as long as their histories.
+fn add_missing_jobs(list: &mut Record, mut jobs: BTreeMap<String, u64>) {
+    for Entry(name, _) in &list.entries {
+        jobs.remove(name);
+    }
+    for (name, expiry) in jobs {
+        let entry = Entry(name, expiry.cast_signed());
+        if entry.is_valid(Kind::JobList) {
+            list.entries.push(entry);
+            list.expires_at_ms = list.expires_at_ms.max(Some(expiry));
+        }
+    }
 }
 
 /// Splits a list into the jobs without a schedule and those with one. An import needs them in this
