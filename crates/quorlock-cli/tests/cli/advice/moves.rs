@@ -149,12 +149,13 @@ struct Overlooked {
     has_lock: bool,
 }
 
-/// Follows steps 2 to 4 of "Stop all clients".
+/// Follows steps 2 to 4 of "Stop all clients". A job that is already running stands for one that starts after
+/// the first check for locks.
 fn retire(old: &Client, servers: &[Server]) -> Overlooked {
     old.run(step("quorlock export"));
     old.await_votes();
     for server in servers {
-        assert_eq!(text(&server.shell(step("redis-cli"))), "OK\n");
+        assert_eq!(text(&server.shell(step("redis-cli -n"))), "OK\n");
     }
     if servers.iter().any(|server| !server.has_info("maxmemory_policy:noeviction")) {
         thread::sleep(Duration::from_secs(MAX_TTL_SECONDS));
@@ -162,7 +163,7 @@ fn retire(old: &Client, servers: &[Server]) -> Overlooked {
         servers.iter().for_each(evict_all);
     }
 
-    let has_lock = !old.run(&format!("{} --json", step("quorlock locks"))).is_empty();
+    let has_lock = !old.run(step("quorlock locks")).is_empty();
     let list: Vec<_> = step("CLIENT LIST").split(' ').collect();
     let clients = servers.iter().map(|server| server.query::<String>(&list).unwrap());
     let has_connection = clients.collect::<String>().contains(step("name="));
@@ -236,7 +237,8 @@ fn leave_with_overlooked_job(server: Server) -> Overlooked {
     let (old_servers, new_servers) = ([server], Server::several(1).unwrap());
     let old = Client::of(&old_servers);
     skip_wait_for_copies(&old, &old_servers[0]);
-    let earlier = EarlierRun::record(&old, &old_servers);
+    old.await_votes();
+    assert!(old.run_job("earlier").is_some());
     let job = "exec quorlock run --wait-for-nodes 60s slow -- sh -c 'echo ready; exec sleep 600'";
     let job = Started::new(&mut old.shell(job));
     assert_eq!(job.line(), "ready");
@@ -248,7 +250,7 @@ fn leave_with_overlooked_job(server: Server) -> Overlooked {
         skip_wait_for_copies(&old, &old_servers[0]);
         retire(&old, &old_servers) == Overlooked::default()
     });
-    earlier.assert_remembered(&switch(&old, &new_servers, 0));
+    assert_eq!(switch(&old, &new_servers, 0).run_job("earlier"), None);
     old.assert_refused();
     overlooked
 }
@@ -291,7 +293,7 @@ fn leaving_a_shared_server_refuses_an_overlooked_client_of_the_default_user() {
     let old = Client::of(&servers).with("USERNAME", "default");
     assert!(old.run_job("earlier").is_some());
 
-    assert_eq!(text(&servers[0].shell(step("redis-cli"))), "OK\n");
+    assert_eq!(text(&servers[0].shell(step("redis-cli -n"))), "OK\n");
     old.assert_refused();
     servers[0].restart();
     old.assert_refused();
