@@ -17,7 +17,9 @@ pub(crate) enum Memory {
 }
 
 /// The commands that are attributed to the benchmark itself, and not to a contender.
-const BENCHMARK_COMMANDS: [&str; 3] = ["info", "ping", "config|resetstat"];
+const BENCHMARK_COMMANDS: [&str; 2] = ["ping", "config|resetstat"];
+/// The sections of `INFO` that a snapshot reads from each server.
+const SECTIONS: [&str; 2] = ["commandstats", "cpu"];
 /// The commands that are normally run by scripts. `SET` is too, if the contender acquires locks
 /// with a script.
 #[rustfmt::skip]
@@ -57,6 +59,8 @@ pub(crate) async fn limit_memory(node: &Node, memory: Memory) -> Outcome {
 pub(crate) struct ServerStats {
     calls: BTreeMap<String, u64>,
     cpu: f64,
+    /// How many `INFO` commands this snapshot has taken, which only a later snapshot includes.
+    own_infos: u64,
 }
 
 impl ServerStats {
@@ -64,8 +68,10 @@ impl ServerStats {
     pub(crate) async fn at(nodes: &[&Node]) -> Outcome<Self> {
         let mut sum = Self::default();
         for node in nodes {
-            sum.add(&info(node, "commandstats").await?);
-            sum.add(&info(node, "cpu").await?);
+            for section in SECTIONS {
+                sum.add(&info(node, section).await?);
+                sum.own_infos += 1;
+            }
         }
         Ok(sum)
     }
@@ -102,7 +108,8 @@ impl ServerStats {
         self.calls.iter().filter(|(name, _)| !BENCHMARK_COMMANDS.contains(&name.as_str())).map(
             |(name, calls)| {
                 let already = before.calls.get(name).copied().unwrap_or(0);
-                (name.as_str(), calls.saturating_sub(already))
+                let own = if name == "info" { before.own_infos } else { 0 };
+                (name.as_str(), calls.saturating_sub(already + own))
             },
         )
     }
@@ -160,10 +167,10 @@ mod tests {
             stats.add(info);
             stats
         };
-        let (before, after) = (stats(BEFORE), stats(AFTER));
-        assert_eq!(after.sent_since(&before, false), 20 + 20 + 2);
-        assert_eq!(after.sent_since(&before, true), 20 + 2);
-        assert_eq!(after.executed_since(&before), 4 * 20 + 2);
+        let (before, after) = (ServerStats { own_infos: 2, ..stats(BEFORE) }, stats(AFTER));
+        assert_eq!(after.sent_since(&before, false), 20 + 20 + 2 + 4);
+        assert_eq!(after.sent_since(&before, true), 20 + 2 + 4);
+        assert_eq!(after.executed_since(&before), 4 * 20 + 2 + 4);
         assert_eq!(before.sent_since(&after, false), 0);
     }
 

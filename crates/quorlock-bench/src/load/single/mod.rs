@@ -121,7 +121,7 @@ async fn measure(job: &Job, load: &Single, stage: &mut ParentLink) -> Outcome<Fi
     Ok(figures)
 }
 
-/// Returns how many commands the server has executed. Unlike the parent's count, this includes `INFO`.
+/// Returns how many commands the server has executed.
 async fn executed_commands(server: &mut MultiplexedConnection) -> Outcome<f64> {
     let stats: String = redis::cmd("INFO").arg("stats").query_async(server).await?;
     Ok(servers::sum(&stats, &["total_commands_processed"]))
