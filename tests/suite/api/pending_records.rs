@@ -77,7 +77,7 @@ async fn g7_the_rate_of_resends_does_not_grow_with_the_backlog() {
     let before = nodes[0].commands();
     sleep(2 * SECOND).await;
     let rate = (nodes[0].commands() - before) / 2;
-    assert!(rate <= 550, "{rate} commands per second");
+    assert!((400..=510).contains(&rate), "{rate} commands per second");
 
     OUT_OF_MEMORY[1](&nodes[0]);
     sleep(5 * SECOND).await;

@@ -206,6 +206,24 @@ async fn acquires_are_not_batched_behind_a_proxy_that_hangs_up_on_the_handshake(
     let (results, scripts) = lock_together(&caches.0[0], &redlock).await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");
     assert_eq!(scripts, 3);
+    drop(results);
+    sleep(SECOND).await;
+    assert_eq!(scripts_since(&caches.0[0]), 3, "the releases are not batched either");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_batch_of_polls_compares_the_count_without_a_record() {
+    let caches = Caches::new(1);
+    let node = &caches.0[0];
+    let poll = |[first, second]: [&str; 2]| {
+        let start = ["EVAL", scripts::BATCH, "2", first, second, "", "", "", ""];
+        node.run(&[&start[..], &["one", "1000", "two", "1000", "", "0"]].concat())
+    };
+    let both = |code| Reply::Array(vec![Reply::Int(code); 2]);
+    assert_eq!(poll(["a", "b"]), Reply::Int(1));
+    evict_other_key(node);
+    assert_eq!(poll(["a", "b"]), both(0), "a denial does not depend on the count");
+    assert_eq!(poll(["c", "d"]), both(-2));
 }
 
 #[tokio::test(start_paused = true)]

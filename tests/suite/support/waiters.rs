@@ -29,7 +29,9 @@ pub(crate) async fn contended_lock() -> (Vec<EmbeddedNode>, quorlock::Guard, Red
 
 /// Returns the highest number of attempts to acquire `r` that any one node has received.
 pub(crate) fn rounds(nodes: &[EmbeddedNode]) -> usize {
-    let is_poll = |line: &str| line.contains(" r ") && line.contains(" count-only ");
+    // A poll ends with an empty membership record and the count of evicted keys.
+    let is_poll =
+        |line: &str| line.starts_with("EVALSHA") && line.contains(" 1 r ") && line.ends_with("  0");
     let is_attempt = |line: &&String| line.starts_with("SET r ") || is_poll(line);
     nodes.iter().map(|node| node.log().iter().filter(is_attempt).count()).max().unwrap_or_default()
 }

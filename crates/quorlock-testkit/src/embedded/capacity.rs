@@ -50,7 +50,8 @@ fn is_plain_poll(args: &Args) -> bool {
     static HASH: LazyLock<String> =
         LazyLock::new(|| sha1_smol::Sha1::from(scripts::ACQUIRE).digest().to_string());
     let is_acquire = args.get(1).is_some_and(|hash| hash == HASH.as_bytes());
-    is_acquire && args.last().is_some_and(|last| last.starts_with(b"count-only"))
+    // The expected membership record precedes the last argument, and only a poll leaves it empty.
+    is_acquire && args.iter().nth_back(1).is_some_and(Vec::is_empty)
 }
 
 #[cfg(test)]

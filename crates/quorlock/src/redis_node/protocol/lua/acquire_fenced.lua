@@ -7,14 +7,14 @@
 -- second round trip.
 --
 -- KEYS     the lock keys, then their fence counters, then the key of the membership record if
---          ARGV[5] is present
+--          ARGV[5] is not empty
 -- ARGV[1]  the lock value
 -- ARGV[2]  the TTL in milliseconds
 -- ARGV[3]  the proposed counter value, which is the client's Unix time in microseconds. The
 --          counters are raised to at least this value, unless it is implausibly high.
 -- ARGV[4]  how long to keep the counters, in milliseconds
 -- ARGV[5]  optional: the membership record that the client expects
--- ARGV[6]  optional: see `same_process.lua`
+-- ARGV[6]  optional: `record-only` (see `same_process.lua`), or a count (see `evicted.lua`)
 --
 -- Reply, unless `acquire_fenced_fast_path.lua` has already returned:
 --   { 1, counter }  Granted. Every key holds the lock value, and every counter is `counter`.
@@ -22,8 +22,9 @@
 --   { -2, 0 }       The server may have lost a lock. Nothing was written.
 --   an error        A counter cannot be raised. No lock key was set.
 
+local has_record = ARGV[5] and ARGV[5] ~= ''
 local locks = math.floor(#KEYS / 2)
-if ARGV[5] and not is_same_process(KEYS[#KEYS], ARGV[5]) then
+if has_record and not is_same_process(KEYS[#KEYS], ARGV[5]) then
   return { -2, 0 }
 end
 if redis.call('EXISTS', unpack(KEYS, 1, locks)) > 0 then

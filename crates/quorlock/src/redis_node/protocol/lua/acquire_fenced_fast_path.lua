@@ -2,7 +2,7 @@
 -- same KEYS and ARGV.
 --
 -- It usually needs only three commands for the common case: there is one lock key and no membership
--- record to check, the key is free, and the fence counter is missing or below the proposal. If it
+-- record or count to check, the key is free, and the fence counter is missing or below the proposal. If it
 -- cannot decide the request, it reverts its writes and falls through to `acquire_fenced.lua`.
 -- Scripts are atomic, so no client sees the reverted writes. Reverting assumes that a second `SET`
 -- of a key succeeds if the first one did.
@@ -11,8 +11,9 @@
 --   1  Granted. The fence counter equals the proposal. The number is not returned because an array
 --      costs the client more to parse.
 --   0  Denied, because the key exists. Nothing was changed.
-local set = #KEYS == 2 and redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
-if #KEYS == 2 and not set then
+local is_common = #KEYS == 2 and not ARGV[5]
+local set = is_common and redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
+if is_common and not set then
   return 0
 end
 if set and not set.err then

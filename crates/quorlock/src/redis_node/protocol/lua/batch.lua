@@ -10,7 +10,7 @@
 --       - the time at which clients must have begun to copy locks, or nothing
 --       - the membership record that the acquires expect, or nothing
 --       - for each request, the lock value and then the TTL, which is empty for a release
---       - with a record, the last argument that `same_process.lua` describes
+--       - optional: the record again, and the last argument that `same_process.lua` or `evicted.lua` describes
 --
 -- Reply: 1 if that is the code of every request. Otherwise the reply is an array with one code each:
 --    0  The acquire was denied, or the release found no key.
@@ -24,7 +24,8 @@ local set = base ~= '' and base .. ':copies'
 local codes, are_all_done = {}, true
 local may_grant, is_count_same, now, scored_ttl, score
 
-for i = 1, record == '' and #KEYS or #KEYS - 1 do
+local requests = record == '' and #KEYS or #KEYS - 1
+for i = 1, requests do
   local key, own, ttl, code = KEYS[i], ARGV[2 * i + 3], ARGV[2 * i + 4], 1
   local name, is_release = set and name_of(key), ttl == ''
   if not is_release and may_grant == nil then
@@ -61,7 +62,7 @@ for i = 1, record == '' and #KEYS or #KEYS - 1 do
       redis.call('ZADD', set, score, name, score, name .. ' ' .. own)
     end
   end
-  if code == 1 and not is_release and record ~= '' then
+  if code == 1 and not is_release and ARGV[2 * requests + 5] then
     -- A server evicts nothing during a script, so the first grant's count applies to all.
     is_count_same = is_count_same or not has_evicted(record)
     may_grant, code = is_count_same, is_count_same and 1 or -2

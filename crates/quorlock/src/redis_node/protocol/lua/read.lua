@@ -2,14 +2,14 @@
 -- never shortens a lease. `reader_format.lua` describes how readers are stored.
 --
 -- KEYS     the lock keys, then their writer-intent keys if ARGV[3] is `acquire` (see
---          `hold_back.lua`), then the key of the membership record if ARGV[4] is present
+--          `hold_back.lua`), then the key of the membership record if ARGV[4] is not empty
 -- ARGV[1]  the lock value
 -- ARGV[2]  the TTL in milliseconds
 -- ARGV[3]  `acquire`, `extend` or `repair`. `extend` requires an existing lease on every key.
 --          `repair` does not, and is sent only after a quorum has renewed the lease in the same
 --          round.
 -- ARGV[4]  optional, `acquire` only: the membership record that the client expects
--- ARGV[5]  optional: see `same_process.lua`
+-- ARGV[5]  optional: `record-only` (see `same_process.lua`), or a count (see `evicted.lua`)
 --
 -- Reply (only the first changes anything):
 --   { 1, left }  The reader holds every key for at least the TTL. `left` is the smallest remaining
@@ -24,8 +24,9 @@
 -- writers but admits nobody.
 
 local is_new = ARGV[3] == 'acquire'
-local locks = (ARGV[4] and #KEYS - 1 or #KEYS) / (is_new and 2 or 1)
-if ARGV[4] and not is_same_process(KEYS[#KEYS], ARGV[4]) then
+local has_record = ARGV[4] and ARGV[4] ~= ''
+local locks = (has_record and #KEYS - 1 or #KEYS) / (is_new and 2 or 1)
+if has_record and not is_same_process(KEYS[#KEYS], ARGV[4]) then
   return { -2, 0 }
 end
 
