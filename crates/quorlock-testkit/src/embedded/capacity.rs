@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::reply::Args;
 
 /// How many commands cost a real server as much as the short script of a plain lock's poll.
-const POLL_COST: u32 = 3;
+const POLL_COST: u32 = 4;
 
 /// The time that a node's commands take. By default, they take none.
 ///
