@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::copies::{EVICTION_RECHECK, EVICTIONS, PERMANENT_KEYS};
+use super::copies::{EVICTIONS, PERMANENT_KEYS};
 use super::exemption::Exemption;
 use super::fault::{Kind, Scope};
 use super::nemesis::{Injected, LastingFault, Nemesis};
@@ -49,14 +49,6 @@ impl Nemesis {
         }
     }
 
-    /// Waits until every node may evict keys without violating the assumptions.
-    pub(super) async fn wait_until_evictions_are_allowed(&self) {
-        let latest = lock(&self.state).may_evict_from.values().max().copied();
-        if let Some(latest) = latest {
-            tokio::time::sleep_until(latest).await;
-        }
-    }
-
     async fn wait_for_an_operation(&self, at_most: Duration, dice: &mut Dice) {
         let _ = timeout(at_most, self.counters.next_operation()).await;
         sleep(dice.millis(0, 6)).await;
@@ -96,10 +88,6 @@ impl Nemesis {
     /// Makes a node evict most of the keys that have an expiry. If its policy allows that, it also evicts
     /// each permanent key with the probability `permanent`. Returns whether it evicted any key.
     fn evict(&self, node: usize, permanent: f64, dice: &mut Dice) -> bool {
-        let allowed_from = lock(&self.state).may_evict_from.get(&node).copied();
-        if allowed_from.is_some_and(|from| Instant::now() < from) {
-            return false;
-        }
         let keys = self.world.keys(node);
         let evicted = evict_with_a_page(&self.world.nodes[node], |key| {
             dice.chance(if PERMANENT_KEYS.contains(&key) { permanent } else { 0.7 })
@@ -145,12 +133,10 @@ impl Nemesis {
     fn change_policy(&self, dice: &mut Dice) -> Injected {
         let policy = Policy::draw(dice);
         let now = Instant::now();
-        let mut state = lock(&self.state);
+        let is_over_limit = dice.chance(0.5);
         for node in self.majority() {
             let embedded = &self.world.nodes[node];
-            if policy.may_evict() && !embedded.may_evict() {
-                state.may_evict_from.insert(node, now + EVICTION_RECHECK);
-            }
+            let is_turned_on = policy.may_evict() && !embedded.may_evict();
             let is_durable = self.plan.persistence() == Persistence::Durable;
             if is_durable && !policy.may_evict() && embedded.may_evict() {
                 // The manual requires eviction to be turned off on a running server, and `max_ttl`
@@ -158,12 +144,16 @@ impl Nemesis {
                 if !embedded.is_up() {
                     continue;
                 }
-                state.may_crash_from.insert(node, now + self.plan.max_ttl());
+                lock(&self.state).may_crash_from.insert(node, now + self.plan.max_ttl());
             }
             policy.apply(embedded);
             self.counters.note_setting(&policy);
+            if is_turned_on && is_over_limit {
+                self.evict(node, 0.0, dice);
+            }
         }
         self.record.note(format!("a majority gets the policy {policy:?}"));
+        self.record.check_nodes();
         Some(Duration::ZERO)
     }
 
