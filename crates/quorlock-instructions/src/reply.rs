@@ -41,6 +41,7 @@ impl Replies {
         match command {
             ["HELLO", ..] => "%1\r\n$5\r\nproto\r\n:3\r\n".to_owned(),
             ["CLIENT", "ID"] => ":1\r\n".to_owned(),
+            ["INFO", "stats"] => stats(),
             ["INFO", ..] => bulk(&format!("run_id:{}\r\n", self.number)),
             ["COMMAND", "INFO", names @ ..] => {
                 format!("*{}\r\n{}", names.len(), "_\r\n".repeat(names.len()))
@@ -58,7 +59,10 @@ impl Replies {
             _ if hash == self.join => {
                 let output =
                     ["joined", &run_id, "noeviction", "0", MEMBERSHIP_RECORD].map(bulk).concat();
-                format!("*8\r\n{output}:60000\r\n:0\r\n{}", bulk("known"))
+                // As `join_evictions.lua` reports for a server that has never evicted a key.
+                let numbers = [0, 60_000, 0, 0, 60_000, 10_000, 0].map(|it| format!(":{it}\r\n"));
+                let evictions = bulk("") + &numbers.concat();
+                format!("*16\r\n{output}:60000\r\n:0\r\n{}{evictions}", bulk("known"))
             }
             // Report a remaining TTL so long that the client cannot suspect a clock anomaly.
             _ if hash == self.extend => "*2\r\n:1\r\n:60000\r\n".to_owned(),
@@ -77,6 +81,13 @@ impl Replies {
 #[inline(never)]
 pub(crate) fn reply_uncounted(replies: &Replies, commands: &[u8], output: &mut Vec<u8>) {
     output.extend(replies.to(commands));
+}
+
+/// Returns a reply to `INFO stats` that has about the size and layout of Redis 8's.
+fn stats() -> String {
+    let others = |count| "some_other_statistic:1234567\r\n".repeat(count);
+    let text = format!("txt:# Stats\r\n{}evicted_keys:0\r\n{}", others(20), others(50));
+    format!("={}\r\n{text}\r\n", text.len())
 }
 
 fn bulk(text: &str) -> String {
