@@ -62,8 +62,8 @@ impl Figures {
 }
 
 /// The maximum number of allocations for acquiring and releasing a lock on five nodes. Two of them
-/// are made by the measuring program.
-const MAX_ALLOCATIONS: f64 = 15.0;
+/// are made by the measuring program, and one or two are the lock's share of the replies to `INFO`.
+const MAX_ALLOCATIONS: f64 = 17.0;
 
 #[test]
 #[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
@@ -131,7 +131,7 @@ fn g7_released_locks_leak_no_memory() {
     // run.
     let lower_bound = figures.get("bytes_per_cycle") - figures.get("bytes_per_cycle_error");
     assert!(lower_bound <= 64.0, "at least {lower_bound} bytes are leaked per lock");
-    // This count does not depend on the speed or load of the host, so any increase must be
+    // This count hardly depends on the speed or load of the host, so any increase must be
     // deliberate. `docs/internals/benchmark.md` lists the allocations.
     figures.assert_at_most("allocations_per_cycle", MAX_ALLOCATIONS);
 }
