@@ -13,8 +13,8 @@ mod membership;
 mod nodes;
 mod one_shot;
 mod output;
+mod prefixes;
 mod scan_keys;
-mod text_file;
 mod threads;
 #[cfg(unix)]
 mod unix;

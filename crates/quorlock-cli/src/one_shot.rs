@@ -9,30 +9,14 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use quorlock::seam::cli::config::files;
+pub(crate) use quorlock::seam::cli::config::files::{is_descriptor, is_one_shot, is_stream};
+
 use crate::output::print::{PROGRESS_DELAY, is_stderr_watched, say};
 use crate::threads::spawn_scoped;
 
 /// The interval at which [`wait_for`] checks for signals.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Returns whether opening `path` again, possibly in another process, could block or yield
-/// different data.
-pub(crate) fn is_one_shot(path: &Path) -> bool {
-    is_descriptor(path) || is_stream(path)
-}
-
-/// Returns whether `path` is a pipe, a socket or a device.
-pub(crate) fn is_stream(path: &Path) -> bool {
-    path.metadata().is_ok_and(|file| !file.is_file() && !file.is_dir())
-}
-
-/// Returns whether `path` names a file descriptor of this process, directly or through a symlink.
-pub(crate) fn is_descriptor(path: &Path) -> bool {
-    const DESCRIPTORS: [&str; 5] =
-        ["/dev/stdin", "/dev/stdout", "/dev/stderr", "/dev/fd", "/proc/self/fd"];
-    let matches = |path: &Path| DESCRIPTORS.iter().any(|prefix| path.starts_with(prefix));
-    matches(path) || path.read_link().is_ok_and(|target| matches(&target))
-}
 
 /// Runs `operation`, which may block on `file` until another process acts. A termination signal
 /// ends the wait by terminating this process, so call this only while no lock is held.
@@ -69,4 +53,13 @@ pub(crate) fn wait_for<T: Send>(
         }
         Ok(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })
+}
+
+/// Like [`files::read_bytes`], but a signal can end the wait for a pipe.
+pub(crate) fn read_bytes(path: &Path, max_kib: usize) -> Result<Vec<u8>, String> {
+    let read = || files::read_bytes(path, max_kib);
+    if !is_stream(path) {
+        return read();
+    }
+    wait_for(path.display(), read).map_err(|error| files::unreadable(path, error))?
 }

@@ -6,7 +6,8 @@
 //! A crash or a lost lock can still repeat the charge, which the `payment` example prevents.
 //!
 //! ```sh
-//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example axum
+//! cargo run -p quorlock-testkit --bin nodes -- 5 \
+//!     cargo run -p quorlock --features config --example axum
 //! ```
 
 use std::error::Error;
@@ -18,7 +19,7 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::{Router, http::StatusCode, routing::post};
 use futures::future::try_join_all;
-use quorlock::{Error as LockError, Redlock};
+use quorlock::{Builder, Error as LockError, Redlock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -35,11 +36,10 @@ type AppState = (Redlock, Arc<Ledger>);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
     let ledger = Arc::new(Ledger::default());
     let (mut servers, mut hosts) = (JoinSet::new(), Vec::new());
     for _ in 0..2 {
-        let redlock = Redlock::builder([&nodes]).ttl(Duration::from_secs(10)).build()?;
+        let redlock = Builder::from_env()?.ttl(Duration::from_secs(10)).build()?;
         let state: AppState = (redlock, Arc::clone(&ledger));
         let service = Router::new().route("/orders/{id}/pay", post(pay)).with_state(state);
         let listener = TcpListener::bind("127.0.0.1:0").await?;

@@ -4,17 +4,16 @@
 //! because the servers may then have forgotten locks that are still held.
 //!
 //! ```sh
-//! QUORLOCK_NODES=redis://a,redis://b,redis://c cargo run -p quorlock --example bootstrap
+//! QUORLOCK_NODES=redis://a,redis://b,redis://c cargo run -p quorlock --features config --example bootstrap
 //! ```
 
 use std::error::Error;
 
-use quorlock::Redlock;
+use quorlock::Builder;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
-    let redlock = Redlock::builder([&nodes]).build()?;
+    let redlock = Builder::from_env()?.build()?;
     let bootstrapped = redlock.bootstrap().await;
     for (node, status) in redlock.nodes() {
         println!("{node}: {status}");

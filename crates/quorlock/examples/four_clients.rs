@@ -4,14 +4,15 @@
 //! other three time out with `Error::Held`.
 //!
 //! ```sh
-//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example four_clients
+//! cargo run -p quorlock-testkit --bin nodes -- 5 \
+//!     cargo run -p quorlock --features config --example four_clients
 //! ```
 
 use std::error::Error;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorlock::{Error as LockError, Redlock};
+use quorlock::{Builder, Error as LockError, Redlock};
 use tokio::time::sleep;
 
 /// How long each client waits. This is long enough for one of the four to acquire the lock.
@@ -19,9 +20,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
     // Each handle has its own connections, so it behaves like a separate process.
-    let client = |_| Redlock::builder([&nodes]).ttl(Duration::from_secs(10)).build();
+    let client = |_| Builder::from_env()?.ttl(Duration::from_secs(10)).build();
     let clients: Vec<Redlock> = (0..4).map(client).collect::<Result<_, _>>()?;
 
     for round in 1..=4 {

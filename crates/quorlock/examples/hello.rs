@@ -3,20 +3,20 @@
 //! This is the simplest example. The following command starts five nodes and runs it on them:
 //!
 //! ```sh
-//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example hello
+//! cargo run -p quorlock-testkit --bin nodes -- 5 \
+//!     cargo run -p quorlock --features config --example hello
 //! ```
 //!
 //! To use your own nodes, set `QUORLOCK_NODES=redis://a,redis://b,redis://c` and run
-//! `cargo run -p quorlock --example hello`.
+//! `cargo run -p quorlock --features config --example hello`.
 
 use std::error::Error;
 
-use quorlock::Redlock;
+use quorlock::Builder;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
-    let redlock = Redlock::builder([&nodes]).build()?;
+    let redlock = Builder::from_env()?.build()?;
 
     // `run` waits for the lock, renews it while the work runs, and then releases it.
     let second = redlock.lock("hello").run(async {

@@ -5,17 +5,17 @@
 //! a former leader. The `payment` example shows how to check a token.
 //!
 //! ```sh
-//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example leader
+//! cargo run -p quorlock-testkit --bin nodes -- 5 \
+//!     cargo run -p quorlock --features config --example leader
 //! ```
 
 use std::error::Error;
 use std::io::{self, BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::time::Duration;
 
-use quorlock::Redlock;
-use tokio::sync::Notify;
+use quorlock::{Builder, Term};
+use tokio::sync::oneshot;
 
 fn main() -> Result<(), Box<dyn Error>> {
     std::env::args().nth(1).map_or_else(run_election, |name| run_candidate(&name))
@@ -24,22 +24,19 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Runs one candidate, which waits to be elected and then leads until its standard input is closed.
 #[tokio::main]
 async fn run_candidate(name: &str) -> Result<(), Box<dyn Error>> {
-    let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
     // If the leader dies, there is no leader for up to one TTL.
-    let redlock = Redlock::builder([&nodes]).ttl(Duration::from_secs(1)).build()?;
-    let resigned = Arc::new(Notify::new());
-    let resign = Arc::clone(&resigned);
+    let redlock = Builder::from_env()?.ttl(Duration::from_secs(1)).build()?;
+    let (close, closed) = oneshot::channel();
     // Read on a plain thread, because the runtime would wait for its own blocking read at shutdown.
-    std::thread::spawn(move || {
-        drop(io::read_to_string(io::stdin()));
-        resign.notify_one();
-    });
-    let lead = async |_| {
+    std::thread::spawn(move || close.send(io::read_to_string(io::stdin())));
+    let work = async |term: Term| {
         println!("{name} leads");
-        resigned.notified().await;
+        term.stopping().await;
         println!("{name} resigns");
+        Ok::<_, io::Error>(())
     };
-    Ok(redlock.lead("leader", lead).await?)
+    redlock.lock("leader").lead_until(closed, work, |error| eprintln!("{error}")).await;
+    Ok(())
 }
 
 /// Starts the candidates, and checks from their output that they lead one at a time.

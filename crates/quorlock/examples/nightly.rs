@@ -4,20 +4,20 @@
 //! `scheduler` module takes the place of cron on three hosts.
 //!
 //! ```sh
-//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example nightly
+//! cargo run -p quorlock-testkit --bin nodes -- 5 \
+//!     cargo run -p quorlock --features config --example nightly
 //! ```
 
 use std::error::Error;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use quorlock::{JobOutcome, Redlock};
+use quorlock::{Builder, JobOutcome};
 
 #[tokio::main]
 async fn start() -> Result<ExitCode, Box<dyn Error>> {
     let date = std::env::args().nth(1).ok_or("usage: nightly DATE")?;
-    let redlock =
-        Redlock::builder([std::env::var("QUORLOCK_NODES")?]).program("nightly").build()?;
+    let redlock = Builder::from_env()?.program("nightly").build()?;
     let lock = redlock.lock("cron:nightly").max_hold(Duration::from_hours(1));
     let result = lock.run_job(&date, job(&date)).await;
     if let Err(error) = redlock.close(Duration::from_secs(10)).await {

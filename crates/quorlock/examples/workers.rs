@@ -4,14 +4,15 @@
 //! others wait until the lock expires, and then finish the remaining jobs.
 //!
 //! ```sh
-//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example workers
+//! cargo run -p quorlock-testkit --bin nodes -- 5 \
+//!     cargo run -p quorlock --features config --example workers
 //! ```
 
 use std::error::Error;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use quorlock::Redlock;
+use quorlock::{Builder, Redlock};
 use tokio::time::sleep;
 
 const JOBS: u32 = 9;
@@ -26,11 +27,10 @@ struct Work {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
     let work = Work::default();
     let worker = |number: u32| -> Result<_, quorlock::Error> {
         // The other workers wait for at most one TTL after a worker has crashed.
-        let redlock = Redlock::builder([&nodes]).ttl(Duration::from_secs(1)).build()?;
+        let redlock = Builder::from_env()?.ttl(Duration::from_secs(1)).build()?;
         Ok(take_turns(number, redlock, &work))
     };
     let (a, b, c) = tokio::try_join!(worker(1)?, worker(2)?, worker(3)?)?;

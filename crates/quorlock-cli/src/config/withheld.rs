@@ -13,7 +13,7 @@ use crate::config::settings::{
     TLS_FILES, has_password,
 };
 use crate::config::settings::{NODES, Settings, variable_name};
-use crate::config::{CONFIG_VARIABLE, Environment};
+use crate::config::{CONFIG_VARIABLE, Environment, WITHHELD_VARIABLE};
 #[cfg(unix)]
 use crate::one_shot::is_one_shot;
 
@@ -93,6 +93,17 @@ impl Withheld {
             }
         }
         Self { settings, variables }
+    }
+
+    /// Tells `Builder::from_env` in the command if it would not arrive at these settings.
+    pub(crate) fn marked(mut self, environment: &Environment, has_options: bool) -> Self {
+        let is_changed = |(name, value): (&String, &Option<String>)| {
+            environment.get(name).and_then(|it| it.to_str()) != value.as_deref()
+        };
+        if has_options || self.variables.iter().any(is_changed) {
+            self.variables.insert(WITHHELD_VARIABLE.to_owned(), Some("1".to_owned()));
+        }
+        self
     }
 
     /// Removes the passwords and private keys, which must not be shared with other users.

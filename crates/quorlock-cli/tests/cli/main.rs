@@ -20,6 +20,8 @@ mod output;
 #[cfg(target_os = "linux")]
 mod pipes;
 #[cfg(target_os = "linux")]
+mod prefixes;
+#[cfg(target_os = "linux")]
 mod refusals;
 #[cfg(target_os = "linux")]
 mod released_data;
@@ -29,6 +31,8 @@ mod rotation;
 mod run;
 #[cfg(target_os = "linux")]
 mod secret_files;
+#[cfg(target_os = "linux")]
+mod services;
 #[cfg(target_os = "linux")]
 mod support;
 #[cfg(target_os = "linux")]

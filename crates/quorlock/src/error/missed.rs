@@ -61,16 +61,3 @@ pub(super) fn describe_runs(count: usize, first: &SystemTime, last: &SystemTime)
 pub(super) fn describe_time(time: &SystemTime) -> String {
     Timestamp::try_from(*time).map_or_else(|_| format!("{time:?}"), |time| format!("{time:.0}"))
 }
-
-/// Escapes the control characters in `message`, so that it cannot forge a line of a log.
-pub(super) fn on_one_line(message: &str) -> String {
-    let mut line = String::new();
-    for char in message.chars() {
-        if char.is_control() {
-            line.extend(char.escape_debug());
-        } else {
-            line.push(char);
-        }
-    }
-    line
-}

@@ -34,6 +34,7 @@ use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::eligibility::{Eligibility, NodeCheck, QuarantineKind, RECHECK};
 use crate::redis_node::core::last_server::LastServer;
 use crate::redis_node::core::peers::OtherClients;
+use crate::redis_node::eviction::set_key;
 use crate::redis_node::group::tenure::PAUSE;
 use crate::redis_node::membership::join_reply::RecordState;
 use crate::redis_node::membership::other_records::{self, OtherRecords};
@@ -44,6 +45,7 @@ use crate::redis_node::protocol::reply::fail_if_temporary;
 use crate::redis_node::protocol::values::{read, words};
 use crate::redis_node::wire::in_flight::RecordView;
 use crate::redis_node::wire::login::Handshake;
+use crate::resources::{MEMBERSHIP_KEY_PREFIX, QUEUE_PREFIX};
 use crate::runtime::clock::saturating_add;
 
 /// The maximum number of tries in one check. If the record is still changing after that, the last
@@ -85,7 +87,7 @@ impl Checker {
         reason: CheckReason<'_>,
     ) -> NodeCheck {
         self.other_records.set_connection(self.index, Some(&connection.pipeline));
-        if self.other_max_ttl != OtherMaxTtl::Adopt {
+        if !matches!(self.other_max_ttl, OtherMaxTtl::Adopt | OtherMaxTtl::Look) {
             return self.check_as_configured(connection, node, reason).await;
         }
         let changes = connection.invalidations.changes();
@@ -94,6 +96,15 @@ impl Checker {
             return NodeCheck::failed(failure, changes);
         }
         let record: String = read(&reply).unwrap_or_default();
+        let is_missing = matches!(reply, Ok(redis::Value::Nil));
+        let only_looks = self.other_max_ttl == OtherMaxTtl::Look;
+        if only_looks && is_missing && !self.has_copies(connection).await {
+            let until = saturating_add(node.clock.now(), self.expected.max_ttl);
+            let (reason, kind) = ("no client has used this prefix".into(), QuarantineKind::Regular);
+            let eligibility = Eligibility::Quarantined { until, reason, kind };
+            let view = RecordView::new(changes, false, None);
+            return NodeCheck { eligibility, view, ..NodeCheck::default() };
+        }
         let mut checker = self.clone();
         if let Some(max_ttl) = self.expected.other_max_ttl(&record).and_then(|it| it.parse().ok()) {
             checker.expected.max_ttl = Duration::from_millis(max_ttl);
@@ -111,6 +122,15 @@ impl Checker {
         let eligibility = Eligibility::Quarantined { until, reason, kind: QuarantineKind::Regular };
         let view = RecordView::new(changes, false, None);
         NodeCheck { eligibility, view, ..NodeCheck::default() }
+    }
+
+    /// Returns whether the server keeps copies for this prefix. A missing record has then been evicted or
+    /// deleted, and only a full check makes the copies readable.
+    async fn has_copies(&self, connection: &Connection) -> bool {
+        let prefix =
+            self.expected.record_key.strip_prefix(MEMBERSHIP_KEY_PREFIX).unwrap_or_default();
+        let key = set_key(&format!("{QUEUE_PREFIX}{prefix}"));
+        read(&connection.pipeline.ask(words(&["EXISTS", &key])).await).unwrap_or_default()
     }
 
     /// Checks the node against the expected settings. Tries again if the record changed during the

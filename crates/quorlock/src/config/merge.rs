@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use quorlock::tools::parse_addresses;
-
 use crate::config::settings::{NODES, PREFIX, RawSetting, SERVER_PASSWORD, Settings, has_password};
+use crate::tools::parse_addresses;
 
 /// The settings that each client may choose freely. All others apply to a specific set of nodes.
 const CLIENT_SETTINGS: [&str; 4] = ["ttl", "time_limit", "drift_factor", "label"];
@@ -48,6 +47,10 @@ impl MergedSettings {
             self.settings.fill(others);
             return Ok(());
         };
+        // The CLI can parse every URL, so it might combine two lists that this build cannot compare.
+        if cfg!(not(feature = "_tls-insecure")) {
+            parse_addresses(&theirs.values).map_err(|why| format!("{}: {why}", theirs.source))?;
+        }
         let [nodes, known] = [own, theirs].map(node_set);
         if nodes.is_subset(&known) {
             self.check_prefix(&others, kind)?;

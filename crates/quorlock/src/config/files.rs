@@ -5,9 +5,10 @@ use std::fs::File;
 use std::io::{Read, stdin};
 use std::path::Path;
 
-use quorlock::seam::cli::describe_file_error;
+use crate::error::file::describe_file_error;
 
-use crate::one_shot::{is_stream, wait_for};
+/// Reads a file of up to the given number of KiB. The CLI and the library treat pipes differently.
+pub type ReadBytes = fn(&Path, usize) -> Result<Vec<u8>, String>;
 
 /// The size limit for configuration and password files.
 const MAX_KIB: usize = 64;
@@ -19,13 +20,13 @@ const MAX_PEM_KIB: usize = 4096;
 /// # Errors
 ///
 /// Returns a message that names the file if it is unreadable, too large or in another encoding.
-pub(crate) fn read(path: &Path) -> Result<String, String> {
-    read_up_to(path, MAX_KIB)
+pub fn read(path: &Path, bytes: ReadBytes) -> Result<String, String> {
+    read_up_to(path, MAX_KIB, bytes)
 }
 
 /// Like [`read`], with another size limit.
-pub(crate) fn read_up_to(path: &Path, max_kib: usize) -> Result<String, String> {
-    to_text(&read_bytes(path, max_kib)?, path.display())
+pub fn read_up_to(path: &Path, max_kib: usize, bytes: ReadBytes) -> Result<String, String> {
+    to_text(&bytes(path, max_kib)?, path.display())
 }
 
 /// Reads a PEM file, which may be a large certificate bundle with comments in any encoding.
@@ -33,29 +34,46 @@ pub(crate) fn read_up_to(path: &Path, max_kib: usize) -> Result<String, String> 
 /// # Errors
 ///
 /// Returns a message that names the file if it is unreadable or too large.
-pub(crate) fn read_pem(path: &Path) -> Result<String, String> {
-    Ok(String::from_utf8_lossy_owned(read_bytes(path, MAX_PEM_KIB)?))
+pub fn read_pem(path: &Path, bytes: ReadBytes) -> Result<String, String> {
+    Ok(String::from_utf8_lossy_owned(bytes(path, MAX_PEM_KIB)?))
 }
 
 /// Reads text from an open file, like [`read_up_to`]. Errors refer to the file as `shown`.
-pub(crate) fn read_from(
-    file: impl Read,
-    shown: impl Display,
-    max_kib: usize,
-) -> Result<String, String> {
+pub fn read_from(file: impl Read, shown: impl Display, max_kib: usize) -> Result<String, String> {
     to_text(&read_limited(file, &shown, max_kib)?, shown)
 }
 
-fn read_bytes(path: &Path, max_kib: usize) -> Result<Vec<u8>, String> {
-    let shown = path.display();
-    let unreadable = |error| format!("cannot read {}", describe_file_error(path, error));
-    let read = || match File::open(path) {
-        Ok(file) => read_limited(file, &shown, max_kib),
+/// Reads a file, and blocks until the writer closes it if it is a pipe.
+pub fn read_bytes(path: &Path, max_kib: usize) -> Result<Vec<u8>, String> {
+    match File::open(path) {
+        Ok(file) => read_limited(file, path.display(), max_kib),
         // Linux cannot reopen a socket, or a pipe that belongs to another user.
-        Err(_) if path == Path::new("/dev/stdin") => read_limited(stdin(), &shown, max_kib),
-        Err(error) => Err(unreadable(error)),
-    };
-    if is_stream(path) { wait_for(&shown, read).map_err(unreadable)? } else { read() }
+        Err(_) if path == Path::new("/dev/stdin") => read_limited(stdin(), path.display(), max_kib),
+        Err(error) => Err(unreadable(path, error)),
+    }
+}
+
+pub fn unreadable(path: &Path, error: impl Display) -> String {
+    format!("cannot read {}", describe_file_error(path, error))
+}
+
+/// Returns whether opening `path` again, possibly in another process, could block or yield
+/// different data.
+pub fn is_one_shot(path: &Path) -> bool {
+    is_descriptor(path) || is_stream(path)
+}
+
+/// Returns whether `path` is a pipe, a socket or a device.
+pub fn is_stream(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| !file.is_file() && !file.is_dir())
+}
+
+/// Returns whether `path` names a file descriptor of this process, directly or through a symlink.
+pub fn is_descriptor(path: &Path) -> bool {
+    const DESCRIPTORS: [&str; 5] =
+        ["/dev/stdin", "/dev/stdout", "/dev/stderr", "/dev/fd", "/proc/self/fd"];
+    let matches = |path: &Path| DESCRIPTORS.iter().any(|prefix| path.starts_with(prefix));
+    matches(path) || path.read_link().is_ok_and(|target| matches(&target))
 }
 
 fn read_limited(file: impl Read, shown: impl Display, max_kib: usize) -> Result<Vec<u8>, String> {
@@ -92,7 +110,7 @@ fn to_text(bytes: &[u8], shown: impl Display) -> Result<String, String> {
 }
 
 /// Returns the one-based number of the line that contains the byte offset `at`.
-pub(crate) fn line_at(text: &str, at: Option<usize>) -> usize {
+pub fn line_at(text: &str, at: Option<usize>) -> usize {
     let before = at.and_then(|at| text.as_bytes().get(..at)).unwrap_or_default();
     1 + before.iter().filter(|byte| **byte == b'\n').count()
 }
@@ -117,11 +135,11 @@ mod tests {
     fn the_error_for_a_missing_or_oversized_file_names_the_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("large");
-        let error = read(&path).unwrap_err();
+        let error = read(&path, read_bytes).unwrap_err();
         assert!(error.starts_with(&format!("cannot read {}: ", path.display())), "{error}");
         std::fs::write(&path, "#".repeat(MAX_KIB * 1024)).unwrap();
-        assert!(read(&path).is_ok());
+        assert!(read(&path, read_bytes).is_ok());
         std::fs::write(&path, "#".repeat(MAX_KIB * 1024 + 1)).unwrap();
-        assert!(read(&path).unwrap_err().contains("is larger than 64 KiB"));
+        assert!(read(&path, read_bytes).unwrap_err().contains("is larger than 64 KiB"));
     }
 }

@@ -3,15 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use quorlock::InvalidInput;
-use quorlock::tools::{Address, parse_addresses};
-use serde::{Deserialize, Serialize};
-
-use crate::one_shot::is_one_shot;
-use crate::text_file::{read, read_pem};
+use crate::InvalidInput;
+use crate::config::files::{ReadBytes, is_one_shot, read, read_pem};
+use crate::tools::{Address, parse_addresses};
 
 /// The name and help text of every setting. Each setting also has an environment variable.
-pub(crate) const SETTINGS: [(&str, &str); 19] = [
+pub const SETTINGS: [(&str, &str); 20] = [
     (NODES, "The URLs of all nodes, as a list or a comma-separated string"),
     ("node_names", "Names for the nodes, needed if clients reach them at different addresses"),
     ("prefix", "A string to prepend to each lock name to form its key"),
@@ -23,6 +20,7 @@ pub(crate) const SETTINGS: [(&str, &str); 19] = [
          500ms]",
     ),
     ("durable_nodes", "Set to true only if no node can ever lose a write that it has acknowledged"),
+    ("certify_on", "How many nodes must confirm each fencing token [default: a majority]"),
     ("drift_factor", "The allowance for clock drift, as a fraction of the TTL [default: 0.01]"),
     ("username", "The user name, unless it is in the URLs"),
     ("password", "The password, unless it is in the URLs"),
@@ -40,59 +38,61 @@ pub(crate) const SETTINGS: [(&str, &str); 19] = [
     ("label", "The name of this client in `quorlock status` [default: the host name]"),
 ];
 
-pub(crate) const NODES: &str = "nodes";
+pub const NODES: &str = "nodes";
 /// The prefix of the CLI's environment variables.
-pub(crate) const PREFIX: &str = "QUORLOCK_";
+pub const PREFIX: &str = "QUORLOCK_";
 
 /// The three settings that can provide one password. A source that defines any of them overrides all
 /// three in lower-priority sources.
 #[derive(Clone, Copy)]
-pub(crate) struct PasswordSettings {
-    pub(crate) text: &'static str,
-    pub(crate) file: &'static str,
-    pub(crate) variable: &'static str,
+pub struct PasswordSettings {
+    pub text: &'static str,
+    pub file: &'static str,
+    pub variable: &'static str,
 }
 
 impl PasswordSettings {
-    pub(crate) fn names(self) -> [&'static str; 3] {
+    pub fn names(self) -> [&'static str; 3] {
         [self.text, self.file, self.variable]
     }
 }
 
-pub(crate) const SERVER_PASSWORD: PasswordSettings =
+pub const SERVER_PASSWORD: PasswordSettings =
     PasswordSettings { text: "password", file: "password_file", variable: "password_env" };
-pub(crate) const SENTINEL_PASSWORD: PasswordSettings = PasswordSettings {
+pub const SENTINEL_PASSWORD: PasswordSettings = PasswordSettings {
     text: "sentinel_password",
     file: "sentinel_password_file",
     variable: "sentinel_password_env",
 };
-pub(crate) const PASSWORDS: [PasswordSettings; 2] = [SERVER_PASSWORD, SENTINEL_PASSWORD];
-pub(super) const PASSWORD_FILES: [&str; 2] = [SERVER_PASSWORD.file, SENTINEL_PASSWORD.file];
+pub const PASSWORDS: [PasswordSettings; 2] = [SERVER_PASSWORD, SENTINEL_PASSWORD];
+pub const PASSWORD_FILES: [&str; 2] = [SERVER_PASSWORD.file, SENTINEL_PASSWORD.file];
 
 /// The settings that name PEM files.
-pub(crate) const TLS_FILES: [&str; 3] = ["tls_roots", "tls_certificate", "tls_key"];
+pub const TLS_FILES: [&str; 3] = ["tls_roots", "tls_certificate", "tls_key"];
 
 /// The unparsed value of a setting, and where it was defined. This type does not implement `Debug`,
 /// because the value may be a password.
 ///
 /// The serialized field names must not change, because a nested `quorlock` may be a different
 /// version than the `quorlock run` that sends it the settings.
-#[derive(Clone, Deserialize, Serialize)]
-pub(crate) struct RawSetting {
+#[derive(Clone)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
+pub struct RawSetting {
     /// The value, or the elements of a list.
-    pub(crate) values: Vec<String>,
+    pub values: Vec<String>,
     /// The option, variable, or file and line that defines the setting, as shown in messages.
-    #[serde(rename = "place")]
-    pub(crate) source: String,
+    #[cfg_attr(feature = "serde", serde(rename = "place"))]
+    pub source: String,
     /// The base directory for relative paths. It is empty unless the setting comes from a file.
-    #[serde(rename = "folder")]
-    pub(crate) directory: PathBuf,
+    #[cfg_attr(feature = "serde", serde(rename = "folder"))]
+    pub directory: PathBuf,
     /// The contents of the file that the setting names, if that file can be read only once.
-    pub(super) contents: Option<Contents>,
+    pub contents: Option<Contents>,
 }
 
-#[derive(Clone, Deserialize, Serialize)]
-pub(super) enum Contents {
+#[derive(Clone)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
+pub enum Contents {
     Read(String),
     /// The file was read by another user's `quorlock run`, which does not share its secrets.
     Withheld,
@@ -100,14 +100,14 @@ pub(super) enum Contents {
 
 /// The reason why the settings cannot be used.
 #[derive(Debug)]
-pub(crate) struct SettingError {
+pub struct SettingError {
     /// The [source](RawSetting::source) of the invalid setting, if a single one is at fault.
-    pub(crate) source: Option<String>,
-    pub(crate) why: String,
+    pub source: Option<String>,
+    pub why: String,
 }
 
 impl SettingError {
-    pub(crate) fn at(source: &str, why: impl Into<String>) -> Self {
+    pub fn at(source: &str, why: impl Into<String>) -> Self {
         Self { source: Some(source.to_owned()), why: why.into() }
     }
 }
@@ -128,13 +128,14 @@ impl From<SettingError> for String {
 }
 
 /// Returns the name of the environment variable for a setting.
-pub(crate) fn variable_name(name: &str) -> String {
+pub fn variable_name(name: &str) -> String {
     format!("{PREFIX}{}", name.to_uppercase())
 }
 
 /// The settings from one or more sources, by name.
-#[derive(Clone, Default, Deserialize, Serialize)]
-pub(crate) struct Settings(pub(crate) BTreeMap<String, RawSetting>);
+#[derive(Clone, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
+pub struct Settings(pub BTreeMap<String, RawSetting>);
 
 impl Settings {
     /// Adds a setting. The name is case-insensitive, and `-` is equivalent to `_`.
@@ -142,7 +143,7 @@ impl Settings {
     /// # Errors
     ///
     /// Fails if the setting is unknown or has already been added.
-    pub(crate) fn add(&mut self, name: &str, raw: RawSetting) -> Result<(), String> {
+    pub fn add(&mut self, name: &str, raw: RawSetting) -> Result<(), String> {
         let name = name.trim().to_lowercase().replace('-', "_");
         let Some((known, _)) = SETTINGS.iter().find(|(known, _)| *known == name) else {
             return Err(format!("{}: {}", raw.source, unknown(&name)));
@@ -153,12 +154,12 @@ impl Settings {
         }
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&RawSetting> {
+    pub fn get(&self, name: &str) -> Option<&RawSetting> {
         self.0.get(name)
     }
 
     /// Adds the settings from `others` that are not defined yet.
-    pub(crate) fn fill(&mut self, mut others: Self) {
+    pub fn fill(&mut self, mut others: Self) {
         for password in PASSWORDS.into_iter().filter(|password| self.defines(*password)) {
             others.0.retain(|name, _| !password.names().contains(&&**name));
         }
@@ -167,7 +168,7 @@ impl Settings {
         }
     }
 
-    pub(super) fn defines(&self, password: PasswordSettings) -> bool {
+    pub fn defines(&self, password: PasswordSettings) -> bool {
         password.names().iter().any(|name| self.get(name).is_some())
     }
 
@@ -177,7 +178,7 @@ impl Settings {
     ///
     /// Returns a message that starts with the setting's source. It contains the value only if the
     /// error from `parse` does.
-    pub(crate) fn one<T>(
+    pub fn one<T>(
         &self,
         name: &str,
         parse: impl FnOnce(&str) -> Result<T, String>,
@@ -193,19 +194,19 @@ impl Settings {
         parsed.map(Some).map_err(|why| SettingError::at(source, why))
     }
 
-    pub(crate) fn text(&self, name: &str) -> Result<Option<String>, SettingError> {
+    pub fn text(&self, name: &str) -> Result<Option<String>, SettingError> {
         self.one(name, |value| Ok(value.to_owned()))
     }
 
     /// Returns the elements of a setting that is either a list or a comma-separated string.
-    pub(crate) fn list(&self, name: &str) -> Option<Vec<String>> {
+    pub fn list(&self, name: &str) -> Option<Vec<String>> {
         let parts = self.0.get(name)?.values.iter().flat_map(|value| value.split(','));
         Some(parts.map(|part| part.trim().to_owned()).collect())
     }
 
     /// Returns a setting as an absolute path. A leading `~/` is expanded, and a relative path in a
     /// configuration file is resolved against that file's directory.
-    pub(crate) fn path(&self, name: &str) -> Result<Option<PathBuf>, SettingError> {
+    pub fn path(&self, name: &str) -> Result<Option<PathBuf>, SettingError> {
         let directory = self.0.get(name).map_or_default(|raw| raw.directory.clone());
         self.one(name, |value| {
             let path = match (value.strip_prefix("~/"), std::env::home_dir()) {
@@ -229,7 +230,11 @@ impl Settings {
     /// # Errors
     ///
     /// Fails if such a file is unreadable or empty.
-    pub(crate) fn read_one_shot_files(&mut self, uses_tls: bool) -> Result<(), SettingError> {
+    pub fn read_one_shot_files(
+        &mut self,
+        uses_tls: bool,
+        bytes: ReadBytes,
+    ) -> Result<(), SettingError> {
         // The certificate and its key may be in the same file.
         let mut pem_files = BTreeMap::new();
         for name in PASSWORD_FILES.into_iter().chain(TLS_FILES.into_iter().filter(|_| uses_tls)) {
@@ -242,8 +247,10 @@ impl Settings {
                     Err("was read from a pipe, and is not shared with other users".to_owned())
                 }
                 None if !is_one_shot(&path) => continue,
-                None if PASSWORD_FILES.contains(&name) => read(&path),
-                None => pem_files.entry(path.clone()).or_insert_with(|| read_pem(&path)).clone(),
+                None if PASSWORD_FILES.contains(&name) => read(&path, bytes),
+                None => {
+                    pem_files.entry(path.clone()).or_insert_with(|| read_pem(&path, bytes)).clone()
+                }
             };
             let text = text.map_err(|why| SettingError::at(&raw.source, why))?;
             if text.is_empty() {
@@ -260,7 +267,7 @@ impl Settings {
 
     /// Returns the contents that [`read_one_shot_files`](Self::read_one_shot_files) has read for a
     /// setting.
-    pub(crate) fn contents(&self, name: &str) -> Option<&str> {
+    pub fn contents(&self, name: &str) -> Option<&str> {
         match self.0.get(name)?.contents.as_ref()? {
             Contents::Read(text) => Some(text),
             Contents::Withheld => None,
@@ -269,15 +276,15 @@ impl Settings {
 }
 
 /// The message for `quarantine`, which is easily mistaken for a setting.
-pub(super) const QUARANTINE_IN_URL: &str =
+pub const QUARANTINE_IN_URL: &str =
     "this is not a setting but a URL parameter, as in `redis://HOST?quarantine=off`";
 
 /// The message for a name such as `max_hold`. Suggesting `max_ttl` could stop all locks for hours.
-pub(super) const JOB_LIMITS: &str = "unknown setting; `quorlock run` has --max-hold to limit how long a job runs, \
+pub const JOB_LIMITS: &str = "unknown setting; `quorlock run` has --max-hold to limit how long a job runs, \
      and --wait to limit how long it waits";
 
 /// Returns whether an unknown setting probably limits a job, and is not a misspelling of `max_ttl`.
-pub(super) fn is_job_limit(name: &str) -> bool {
+pub fn is_job_limit(name: &str) -> bool {
     let is_misspelling = name.contains("ttl") || strsim::osa_distance(name, "max_ttl") == 1;
     name.starts_with("max") && !is_misspelling
 }
@@ -296,22 +303,22 @@ fn unknown(name: &str) -> String {
 }
 
 /// Returns the element of `names` that is most similar to `name`, if any is similar enough.
-pub(crate) fn nearest<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn nearest<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let similarity = |known: &str| strsim::jaro_winkler(name, known);
     let nearest = names.into_iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
     nearest.filter(|known| similarity(known) > 0.75)
 }
 
 impl RawSetting {
-    pub(crate) fn new(values: Vec<String>, source: String, directory: PathBuf) -> Self {
+    pub fn new(values: Vec<String>, source: String, directory: PathBuf) -> Self {
         Self { values, source, directory, contents: None }
     }
 
-    pub(super) fn has_text(&self) -> bool {
+    pub fn has_text(&self) -> bool {
         self.values.iter().any(|value| !value.is_empty())
     }
 
-    pub(super) fn is_in_file(&self) -> bool {
+    pub fn is_in_file(&self) -> bool {
         !self.directory.as_os_str().is_empty()
     }
 }
@@ -321,6 +328,6 @@ impl RawSetting {
 /// # Errors
 ///
 /// Fails if a URL is invalid.
-pub(crate) fn has_password(urls: &[String]) -> Result<bool, InvalidInput> {
+pub fn has_password(urls: &[String]) -> Result<bool, InvalidInput> {
     Ok(parse_addresses(urls)?.iter().any(Address::has_password))
 }

@@ -2,30 +2,30 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-use quorlock::tools::Address;
-use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
 
+use crate::config::files::{is_stream, read, read_bytes};
 use crate::config::settings::{
     PasswordSettings, SENTINEL_PASSWORD, SERVER_PASSWORD, SettingError, Settings,
 };
-use crate::one_shot::is_stream;
-use crate::text_file::read;
-use crate::threads::run_blocking;
+use crate::tools::Address;
 
 /// Looks up an environment variable.
-pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Result<Option<String>, String>;
+pub type Variables<'a> = &'a dyn Fn(&str) -> Result<Option<String>, String>;
 
 const ALSO_IN_URL: &str = "a node's URL also contains a password; remove one";
 
 /// The credentials for all nodes. This type does not implement `Debug`, which would reveal the
 /// password.
-#[derive(Clone, Deserialize, Serialize)]
-pub(crate) struct Login {
+#[derive(Clone)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
+pub struct Login {
     /// The user name, which is empty for the default user.
-    pub(crate) user: String,
-    pub(crate) password: Password,
+    pub user: String,
+    pub password: Password,
 }
 
 impl Login {
@@ -36,7 +36,7 @@ impl Login {
     ///
     /// Fails if the password is defined twice or cannot be read, if `username` has no password, or
     /// if there are several user names.
-    pub(crate) fn find(
+    pub fn find(
         settings: &Settings,
         nodes: &[Address],
         variables: Variables<'_>,
@@ -68,8 +68,9 @@ impl Login {
 }
 
 /// A password, or the place to read it from. This type does not implement `Debug`.
-#[derive(Clone, Deserialize, Serialize)]
-pub(crate) enum Password {
+#[derive(Clone)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
+pub enum Password {
     Text(String),
     /// A file that is reread for each connection, because the password may be rotated while a lock
     /// is held. `first` is the password that it contained at startup.
@@ -85,7 +86,7 @@ impl Password {
     /// # Errors
     ///
     /// Fails if the password is defined twice or cannot be read.
-    pub(crate) fn for_sentinels(
+    pub fn for_sentinels(
         settings: &Settings,
         nodes: &[Address],
         variables: Variables<'_>,
@@ -111,7 +112,8 @@ impl Password {
         };
         let from_file = |path: PathBuf| match settings.contents(names.file) {
             Some(text) => password_in(text, &path).map(Self::Text),
-            None => password_in(&read(&path)?, &path).map(|first| Self::File { path, first }),
+            None => password_in(&read(&path, read_bytes)?, &path)
+                .map(|first| Self::File { path, first }),
         };
         let source = |name| source_of(settings, name);
         let file = settings.path(names.file)?.map(from_file).transpose();
@@ -134,24 +136,27 @@ impl Password {
     /// # Errors
     ///
     /// Fails if the password file is unreadable, empty or no longer a regular file.
-    pub(crate) fn read(&self) -> Result<String, String> {
+    pub fn read(&self) -> Result<String, String> {
         match self {
             Self::Text(password) => Ok(password.clone()),
             Self::File { path, .. } if is_stream(path) => {
                 Err(format!("{} is no longer a regular file", path.display()))
             }
-            Self::File { path, .. } => password_in(&read(path)?, path),
+            Self::File { path, .. } => password_in(&read(path, read_bytes)?, path),
         }
     }
 
     /// Like [`read`](Self::read), but a stalled file system does not block signals or renewals.
-    pub(crate) async fn fetch(self) -> Result<String, Box<dyn Error + Send + Sync>> {
+    pub async fn fetch(self) -> Result<String, Box<dyn Error + Send + Sync>> {
         let first = match &self {
             Self::Text(password) => return Ok(password.clone()),
             Self::File { first, .. } => first.clone(),
         };
         // The command may have used up the threads that this process is allowed to start.
-        Ok(run_blocking(move || self.read()).await.unwrap_or(Ok(first))?)
+        match catch_unwind(AssertUnwindSafe(|| spawn_blocking(move || self.read()))) {
+            Ok(task) => Ok(task.await.unwrap_or(Ok(first))?),
+            Err(_) => Ok(first),
+        }
     }
 }
 
