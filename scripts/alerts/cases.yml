@@ -197,3 +197,19 @@ tests:
             exp_annotations:
               summary: Job lost has disappeared from the history. Check whether the nodes have lost data.
       - {eval_time: 1490m, alertname: QuorlockJobVanished, exp_alerts: []}
+
+  - name: a long hold is reported from its fifth minute until after its release
+    interval: 1m
+    input_series:
+      - {series: 'quorlock_long_hold_minutes_total{instance="stuck"}', values: 0x4 1+1x9 10x10}
+      - {series: 'quorlock_long_hold_minutes_total{instance="healthy"}', values: 0x30}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: QuorlockHeldLong, exp_alerts: []}
+      - eval_time: 5m
+        alertname: QuorlockHeldLong
+        exp_alerts: &held_long
+          - exp_labels: {instance: stuck, severity: info}
+            exp_annotations:
+              summary: stuck has held a lock for over five minutes, and may be stuck. Run `quorlock locks`.
+      - {eval_time: 14m, alertname: QuorlockHeldLong, exp_alerts: *held_long}
+      - {eval_time: 20m, alertname: QuorlockHeldLong, exp_alerts: []}

@@ -14,6 +14,7 @@ mod nodes;
 mod one_shot;
 mod output;
 mod prefixes;
+mod queues;
 mod scan_keys;
 mod threads;
 #[cfg(unix)]

@@ -1,7 +1,7 @@
 //! The result of `Redlock::holders`, and how the nodes' reports are combined into it.
 
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::resources::Resources;
 
@@ -45,6 +45,12 @@ pub struct Holder {
     ///
     /// Most holders renew their locks, so this does not predict when the lock will be free.
     pub left: Option<Duration>,
+    /// When the client acquired the lock, **by that client's clock**, or `None` if it runs quorlock
+    /// 0.4.0 or older, or is another program.
+    ///
+    /// A transfer or a downgrade keeps this time. If the client has several read locks, this is the
+    /// time of the oldest.
+    pub since: Option<SystemTime>,
     /// The number of nodes that reported this client.
     pub nodes: usize,
 }
@@ -137,7 +143,11 @@ impl Holders {
             // A held lock expires as soon as fewer than a quorum of its keys remain. For a client
             // without a quorum, report when its last key expires.
             let last = if same.len() >= needed { needed - 1 } else { 0 };
-            Holder { nodes: same.len(), ..same[last].clone() }
+            // A minority may still have the key of the client's previous lock, with an earlier time.
+            let mut times = Vec::from_iter(same.iter().map(|holder| holder.since));
+            times.sort_unstable();
+            let since = times[needed.min(same.len()) - 1];
+            Holder { nodes: same.len(), since, ..same[last].clone() }
         });
         let (by_quorum, by_fewer) = holders.partition(|holder| holder.nodes >= needed);
         Self { resources, by_quorum, by_fewer, answered, needed, total }
@@ -198,6 +208,7 @@ mod tests {
             is_this_handle: false,
             is_reader: false,
             left: (secs > 0).then(|| Duration::from_secs(secs)),
+            since: None,
             nodes: 1,
         }
     }
@@ -262,5 +273,17 @@ mod tests {
             "`a`: unknown, because 2 of 5 nodes did not reply; on 1 of 5 nodes: client 1, for 7.0s unless extended\n\
              `b`: held by nobody"
         );
+    }
+
+    #[test]
+    fn keys_of_a_previous_lock_on_a_minority_do_not_make_a_lock_older() {
+        let at = |secs| Some(SystemTime::UNIX_EPOCH + Duration::from_secs(secs));
+        for stale_left in 1..=7 {
+            let key = |left, since| Holder { since: at(since), ..report("a", "one", left) };
+            let holders =
+                vec![key(2, 9), key(4, 9), key(6, 9), key(stale_left, 1), key(stale_left, 1)];
+            let counted = Holders::count("a".into(), Reports { holders, answered: 5 }, 3, 5);
+            assert_eq!(counted.by_quorum[0].since, at(9), "{stale_left}");
+        }
     }
 }

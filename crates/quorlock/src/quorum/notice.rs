@@ -57,6 +57,14 @@ impl QueueId {
     }
 }
 
+/// Returns the keys of the entries and of their expiries, in the queue of the calls that want only `name`.
+pub fn queue_keys(prefix: &str, name: &str) -> Option<[String; 2]> {
+    let keys = [Keys::parse(name.into(), prefix).ok()?];
+    let queue = QueueId::new(&keys);
+    let key = |suffix| queue.key(QUEUE_PREFIX, &keys[0], suffix).as_str().to_owned();
+    Some(["waiters", "expiries"].map(key))
+}
+
 fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     let mut hasher = sha1_smol::Sha1::new();
     for part in parts {

@@ -95,7 +95,7 @@ pub(crate) fn bootstrap(config: &ConfigArgs, args: &BootstrapArgs) -> Result<(),
             }
             sleep(Duration::from_millis(100)).await;
         }
-        show_nodes(&config, redlock, false).await
+        show_nodes(&config, redlock, false).await.map(drop)
     })
 }
 

@@ -18,7 +18,7 @@ pub(super) fn listing(page: &str, heading: &str, index: usize) -> &'static str {
 }
 
 /// Returns the first inline code under `heading` that begins with `start`.
-pub(super) fn code(page: &str, heading: &str, start: &str) -> &'static str {
+pub(crate) fn code(page: &str, heading: &str, start: &str) -> &'static str {
     let mut spans = section(page, heading).split('`').skip(1).step_by(2);
     spans.find(|span| span.starts_with(start)).unwrap_or_else(|| panic!("{heading}: no `{start}`"))
 }

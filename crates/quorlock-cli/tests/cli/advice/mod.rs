@@ -7,7 +7,7 @@ mod endpoints;
 mod groups;
 mod inspection;
 mod kubernetes;
-mod listings;
+pub(crate) mod listings;
 mod manual;
 mod mismatches;
 mod moves;

@@ -10,7 +10,7 @@ use crate::handle::Redlock;
 use crate::handle::builder::Builder;
 use crate::lock::client::Client;
 use crate::quorum::Nodes;
-use crate::quorum::lock_value::Label;
+use crate::quorum::lock_value::{Label, new_client_id};
 use crate::quorum::membership::ExpectedMembership;
 use crate::quorum::node::Node;
 use crate::quorum::settings::Settings;
@@ -44,7 +44,7 @@ impl Builder {
             None => Entropy::system()
                 .map_err(|source| Error::NoRandomness { source: Arc::new(source) })?,
         });
-        let client = uuid::Builder::from_random_bytes(entropy.bytes()).into_uuid();
+        let client = new_client_id(entropy.bytes());
         let names = names(&addresses, settings.node_names.as_deref().filter(|_| nodes.is_none()))?;
         let expected = match &nodes {
             Some(_) => None,

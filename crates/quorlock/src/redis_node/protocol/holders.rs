@@ -9,7 +9,7 @@ use redis::{Cmd, Value};
 use uuid::Uuid;
 
 use crate::holders::{Holder, Listing};
-use crate::quorum::lock_value::Label;
+use crate::quorum::lock_value::{Label, date_of};
 use crate::redis_node::protocol::command::{Form, begin_script_call};
 use crate::redis_node::protocol::scripts;
 use crate::resources::Name;
@@ -39,11 +39,14 @@ pub(crate) fn holders_in(keys: Vec<Name>, reply: &Value) -> Option<Vec<Holder>> 
             [readers @ .., Value::BulkString(last)] if last == b"readers" => (readers, true),
             holder => (holder, false),
         };
-        if found.len() % 2 == 1 || (found.is_empty() && !is_reader) {
+        if found.len() % 3 != 0 || (found.is_empty() && !is_reader) {
             return None;
         }
         for holder in found.as_chunks().0 {
-            let [Value::Int(left), Value::BulkString(holder)] = holder else { return None };
+            let [Value::Int(left), Value::BulkString(holder), Value::BulkString(since)] = holder
+            else {
+                return None;
+            };
             if *left == -2 {
                 continue;
             }
@@ -58,6 +61,7 @@ pub(crate) fn holders_in(keys: Vec<Name>, reply: &Value) -> Option<Vec<Holder>> 
                 is_this_handle: false,
                 is_reader,
                 left,
+                since: std::str::from_utf8(since).ok().and_then(date_of),
                 nodes: 1,
             });
         }
@@ -79,7 +83,8 @@ mod tests {
     use super::*;
 
     fn reported(left: i64, holder: &str) -> Value {
-        Value::Array(vec![Value::Int(left), Value::BulkString(holder.into())])
+        let text = |text: &str| Value::BulkString(text.into());
+        Value::Array(vec![Value::Int(left), text(holder), text("")])
     }
 
     fn read_one(reply: Value) -> Option<Vec<Holder>> {

@@ -123,7 +123,9 @@ async fn a_loss_reported_late_mentions_that_the_process_was_paused() {
     advance(7_090 * MS).await;
     assert_eq!(late.ended().await, LostReason::Expired);
     assert!(
-        late.lost_error().to_string().contains("paused for at least 7.0s"),
+        late.lost_error()
+            .to_string()
+            .contains("paused until the lock had run out, and for another 7.0s"),
         "{}",
         late.lost_error()
     );
