@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::{join_all, select_ok};
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use quorlock::Redlock;
-use quorlock::seam::cli::membership_key;
+use quorlock::seam::cli::{majority, membership_key};
 use quorlock::tools::MEMBERSHIP_KEY_PREFIX;
 use tokio::time::timeout;
 
@@ -20,24 +22,31 @@ const MAX_SEARCH_TIME: Duration = Duration::from_secs(1);
 /// The most prefixes that a message names.
 const MAX_NAMED: usize = 10;
 
-/// Names the prefixes that have a membership record, unless a node has one for `prefix`.
+/// Names the prefixes that have a membership record, if a majority of the nodes has none for `prefix`,
+/// and no other node reports one.
 pub(crate) async fn report_if_unused(redlock: &Redlock, prefix: &str) {
     let record = membership_key(prefix);
     let nodes = redlock.nodes();
-    let has_record = async |node: &str| match redlock.raw_command(node, &["EXISTS", &record]).await
-    {
-        Ok(reply) if reply == ["1"] => Ok(()),
-        _ => Err(()),
+    let ask = async |node: &str| {
+        timeout(redlock.time_limit(), redlock.raw_command(node, &["EXISTS", &record])).await
     };
-    let checks = nodes.iter().map(|(node, _)| Box::pin(has_record(node)));
-    if matches!(timeout(redlock.time_limit(), select_ok(checks)).await, Ok(Ok(_))) {
+    let mut replies = FuturesUnordered::from_iter(nodes.iter().map(|(node, _)| ask(node)));
+    let mut missing = 0;
+    while let Some(reply) = replies.next().await {
+        match reply {
+            Ok(Ok(count)) if count == ["0"] => missing += 1,
+            Ok(Ok(_)) => return,
+            Ok(Err(_)) | Err(_) => {}
+        }
+    }
+    if missing < majority(nodes.len()) {
         return;
     }
     let searches = nodes.iter().map(|(node, _)| find_others(redlock, node, prefix));
     let others = BTreeSet::from_iter(join_all(searches).await.into_iter().flatten());
     if !others.is_empty() {
         say(format_args!(
-            "no client has used the prefix {prefix:?} on these nodes, but clients have used {}; \
+            "these nodes have no record of the prefix {prefix:?}, but clients have used {}; \
              locks with different prefixes do not exclude each other",
             describe(&others)
         ));

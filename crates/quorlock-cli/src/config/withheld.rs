@@ -96,11 +96,11 @@ impl Withheld {
     }
 
     /// Tells `Builder::from_env` in the command if it would not arrive at these settings.
-    pub(crate) fn marked(mut self, environment: &Environment, has_options: bool) -> Self {
+    pub(crate) fn marked(mut self, environment: &Environment, has_other_sources: bool) -> Self {
         let is_changed = |(name, value): (&String, &Option<String>)| {
             environment.get(name).and_then(|it| it.to_str()) != value.as_deref()
         };
-        if has_options || self.variables.iter().any(is_changed) {
+        if has_other_sources || self.variables.iter().any(is_changed) {
             self.variables.insert(WITHHELD_VARIABLE.to_owned(), Some("1".to_owned()));
         }
         self

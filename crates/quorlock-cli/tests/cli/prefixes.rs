@@ -4,6 +4,7 @@ use quorlock_testkit::group::Group;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
+use crate::advice::server::Server;
 use crate::environment::cli;
 use crate::support::{Nodes, Started, messages, text};
 
@@ -69,6 +70,43 @@ fn a_copy_proves_a_success_after_the_membership_record_has_been_evicted() {
     assert_eq!(nodes.keys("quorlock:done:a 1"), 0);
     let output = nodes.quorlock(["status", "--once", "1", "a"]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn a_cache_that_may_have_evicted_everything_does_not_deny_a_success() {
+    let nodes = Nodes::with(1, "app:");
+    nodes.enable_eviction();
+    let output = nodes.quorlock(["status", "--once", "1", "a"]).output().unwrap();
+    assert!(text(&output).contains("unless its record was evicted"), "{output:?}");
+    assert_eq!(nodes.keys(RECORD), 0);
+}
+
+#[test]
+fn a_minority_without_the_record_does_not_put_the_prefix_in_doubt() {
+    let nodes = Nodes::with(3, "app:");
+    nodes.crash(1);
+    nodes.crash(2);
+    let output = nodes.quorlock(["status", "a"]).output().unwrap();
+    assert_eq!(output.status.code(), Some(69));
+    assert!(!text(&output).contains("app:"), "{output:?}");
+}
+
+#[test]
+fn a_replica_without_the_record_is_refused() {
+    let Some(primary) = Server::start("") else { return };
+    let replica = primary.replica();
+    let output = cli().args(["status", "a"]).env("QUORLOCK_NODES", replica.url()).output().unwrap();
+    assert_eq!(output.status.code(), Some(69), "{output:?}");
+}
+
+#[test]
+fn a_cluster_of_one_server_answers_without_a_record() {
+    let Some(server) = Server::cluster_member("") else { return };
+    server.take_all_slots();
+    let mut status = cli();
+    status.args(["status", "a"]).env("QUORLOCK_NODES", server.url()).env("QUORLOCK_PREFIX", "{a}");
+    assert_eq!(text(&status.output().unwrap()), "`a`: held by nobody\n");
+    assert!(server.query::<Vec<String>>(&["KEYS", "*"]).unwrap().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]

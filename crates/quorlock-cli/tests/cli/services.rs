@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
 use crate::environment::cli;
-use crate::support::{Nodes, text};
+use crate::support::{BARE, Nodes, text};
 use crate::tls_proxy::TlsProxy;
 
 /// Returns a directory with a certificate that servers and clients both present and trust.
@@ -44,8 +44,8 @@ async fn check_rotation(url: &str, files: &Path, user: &str, require_password: i
         spawn_blocking(move || run.output().unwrap()).await.unwrap()
     };
     rotate("old").await;
-    let builder = load(&[("QUORLOCK_CONFIG".to_owned(), config.clone().into())].into()).unwrap();
-    let service = builder.build().unwrap();
+    let values = load(&[("QUORLOCK_CONFIG".to_owned(), config.clone().into())].into()).unwrap();
+    let service = values.builder().build().unwrap();
     let guard = service.lock("a").await.unwrap();
 
     rotate("new").await;
@@ -98,7 +98,7 @@ fn in_command(mut run: std::process::Command) -> Result<String, String> {
     let variables = printed.lines().filter_map(|line| line.split_once('='));
     let variables: BTreeMap<String, OsString> =
         variables.map(|(name, value)| (name.into(), value.into())).collect();
-    load(&variables).map(|builder| format!("{builder:?}"))
+    load(&variables).map(|values| format!("{:?}", values.builder()))
 }
 
 #[test]
@@ -120,6 +120,10 @@ fn a_command_has_the_settings_of_quorlock_run_or_is_refused() {
         assert_refused(run(&[&["--config", config], args].concat()));
         assert_refused(run(&[&["--nodes", &nodes.urls()], args].concat()));
     }
+
+    // As under `sudo`, the inner command has only the settings that it inherits from the outer one.
+    let bare = format!(r#"exec {BARE} "$0" run "$@""#);
+    assert_refused(run(&["outer", "--", "sh", "-c", &bare, env!("CARGO_BIN_EXE_quorlock")]));
 
     nodes.require_password("secret");
     let password_file = files.path().join("password");

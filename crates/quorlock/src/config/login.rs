@@ -20,7 +20,7 @@ const ALSO_IN_URL: &str = "a node's URL also contains a password; remove one";
 
 /// The credentials for all nodes. This type does not implement `Debug`, which would reveal the
 /// password.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct Login {
     /// The user name, which is empty for the default user.
@@ -68,7 +68,7 @@ impl Login {
 }
 
 /// A password, or the place to read it from. This type does not implement `Debug`.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub enum Password {
     Text(String),

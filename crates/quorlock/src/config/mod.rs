@@ -42,16 +42,17 @@ impl Builder {
     /// # Ok(()) }
     /// ```
     pub fn from_env() -> Result<Self, Error> {
-        Ok(load(&environment()).map_err(|reason| InvalidInput::Config { reason })?)
+        let values = load(&environment()).map_err(|reason| InvalidInput::Config { reason })?;
+        Ok(values.builder())
     }
 }
 
-/// Returns what [`Builder::from_env`] returns in a process with these variables.
-pub fn load(environment: &Environment) -> Result<Builder, String> {
+/// Returns the settings that [`Builder::from_env`] uses in a process with these variables.
+pub fn load(environment: &Environment) -> Result<Values, String> {
     if environment.contains_key(WITHHELD_VARIABLE) {
         return Err(format!(
-            "the enclosing `quorlock run` does not pass on its options, passwords or pipes; \
-             configure it with variables and regular files such as `password_file`, or unset \
+            "the enclosing `quorlock run` does not pass on its options, passwords, pipes or inherited \
+             settings; configure it with variables and regular files such as `password_file`, or unset \
              {WITHHELD_VARIABLE} if this program has its own settings"
         ));
     }
@@ -59,7 +60,7 @@ pub fn load(environment: &Environment) -> Result<Builder, String> {
     let variable = |name: &str| read_variable(environment, name);
     let values = Values::new(&mut settings, &variable, read_regular_file)
         .map_err(|error| lint::explain(error, &settings))?;
-    lint::mistake(&settings, "prefix").map_or_else(|| Ok(values.builder()), Err)
+    lint::mistake(&settings, "prefix").map_or(Ok(values), Err)
 }
 
 /// Refuses a pipe, which could block forever, and which a second call would find empty.

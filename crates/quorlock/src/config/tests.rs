@@ -10,7 +10,7 @@ fn every_shared_setting_of_the_builder_can_be_configured() {
     let file = "nodes = 'redis://a,redis://b,redis://c'\nnode_names = 'x,y,z'\nprefix = 'app:'\n\
                 max_ttl = '2m'\ndurable_nodes = true\ncertify_on = 3";
     std::fs::write(&path, file).unwrap();
-    let builder = load(&[("QUORLOCK_CONFIG".to_owned(), path.into())].into()).unwrap();
+    let builder = load(&[("QUORLOCK_CONFIG".to_owned(), path.into())].into()).unwrap().builder();
     let request = builder.build().unwrap().lock("a");
 
     // This pattern has no `..`, so a new setting does not compile until it is in one of the groups.

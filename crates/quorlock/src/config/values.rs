@@ -12,7 +12,7 @@ use crate::redis_node::{Address, BuilderMethod, parse_addresses, suggested_metho
 use crate::{Builder, Error, InvalidInput, Redlock};
 
 /// The validated settings. This type does not implement `Debug`, because it may contain passwords.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 pub struct Values {
     pub urls: Vec<String>,

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex};
 use quorlock::{Error, InMemory, Redlock, Term};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::spawn_blocking;
-use tokio::time::{Duration, Instant, sleep};
+use tokio::time::{Duration, Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -188,4 +190,51 @@ async fn a_shorter_ttl_cancels_a_hung_leader_before_a_container_is_killed() {
     let work = |_| pending::<Result<(), Error>>();
     Redlock::in_memory().lock("a").ttl(5 * SECOND).lead_until(sleep(SECOND), work, drop).await;
     assert_eq!(start.elapsed().as_secs(), 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_of_a_lost_term_stops_without_waiting_for_the_stop() {
+    let memory = InMemory::new();
+    let tasks = Mutex::new(Vec::new());
+    let work = async |term: Term| {
+        let task = tokio::spawn(async move {
+            term.stopping().await;
+            assert!(term.is_stopping());
+            Instant::now()
+        });
+        tasks.lock().unwrap().push(task);
+        sleep(3 * SECOND).await;
+        memory.lose("a");
+        pending().await
+    };
+    let start = Instant::now();
+    lead(&memory.redlock(), 5, work).await;
+    let first = tasks.into_inner().unwrap().remove(0);
+    assert_eq!((timeout(SECOND, first).await.unwrap().unwrap() - start).as_secs(), 3);
+}
+
+/// Follows "Shut down cleanly" in docs/services.md.
+#[tokio::test(start_paused = true)]
+async fn tracked_work_of_lead_can_take_longer_than_a_ttl_to_finish() {
+    let memory = InMemory::new();
+    let instance = async || {
+        let (redlock, tasks, stop) =
+            (memory.redlock(), TaskTracker::new(), CancellationToken::new());
+        let (tracker, stopped) = (tasks.clone(), stop.clone());
+        let leading = tokio::spawn(redlock.lead("a", move |_| {
+            let stopped = stopped.clone();
+            tracker.track_future(async move {
+                stopped.cancelled().await;
+                sleep(30 * SECOND).await;
+            })
+        }));
+        sleep(SECOND).await;
+        stop.cancel();
+        tasks.close();
+        tasks.wait().await;
+        redlock.close(SECOND).await.unwrap();
+        leading.await.unwrap()
+    };
+    let outcomes = tokio::join!(instance(), instance());
+    assert!(matches!(outcomes, (Ok(()), Err(Error::Closed))), "{outcomes:?}");
 }

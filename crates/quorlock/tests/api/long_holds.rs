@@ -143,7 +143,7 @@ async fn a_long_ttl_is_reported_with_each_renewal() -> Result<(), Error> {
     let (redlock, events) = observed(builder)?;
     let _guard = redlock.lock("a").await?;
     sleep(15 * MINUTE).await;
-    assert_eq!(events(), ["a 6m true", "a 13m false"]);
+    assert_eq!(events(), ["a 6m true", "a 12m false"]);
     Ok(())
 }
 

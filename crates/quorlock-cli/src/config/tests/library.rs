@@ -80,7 +80,7 @@ fn settings(builder: &quorlock::Builder) -> String {
 }
 
 fn in_library(host: &Host) -> Result<String, String> {
-    load(&host.environment()).map(|builder| settings(&builder))
+    load(&host.environment()).map(|values| settings(&values.builder()))
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn generated_configurations_give_the_same_settings_or_the_same_refusal() {
 #[test]
 fn a_later_setter_overrides_the_configuration() {
     let host = Host::new().with("QUORLOCK_NODES", THREE).with("QUORLOCK_PREFIX", "a:");
-    let builder = load(&host.environment()).unwrap().prefix("b:");
+    let builder = load(&host.environment()).unwrap().builder().prefix("b:");
     assert_eq!(Ok(settings(&builder)), in_library(&host.with("QUORLOCK_PREFIX", "b:")));
 }
 

@@ -15,6 +15,6 @@ mod passwords;
 mod prefixes;
 mod production;
 mod proxies;
-mod server;
+pub(crate) mod server;
 mod tls;
 mod typos;

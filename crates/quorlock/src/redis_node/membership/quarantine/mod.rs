@@ -18,6 +18,7 @@
 
 mod claims;
 mod decision;
+mod looking;
 mod script;
 
 use std::sync::Arc;
@@ -34,7 +35,6 @@ use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::eligibility::{Eligibility, NodeCheck, QuarantineKind, RECHECK};
 use crate::redis_node::core::last_server::LastServer;
 use crate::redis_node::core::peers::OtherClients;
-use crate::redis_node::eviction::set_key;
 use crate::redis_node::group::tenure::PAUSE;
 use crate::redis_node::membership::join_reply::RecordState;
 use crate::redis_node::membership::other_records::{self, OtherRecords};
@@ -45,7 +45,6 @@ use crate::redis_node::protocol::reply::fail_if_temporary;
 use crate::redis_node::protocol::values::{read, words};
 use crate::redis_node::wire::in_flight::RecordView;
 use crate::redis_node::wire::login::Handshake;
-use crate::resources::{MEMBERSHIP_KEY_PREFIX, QUEUE_PREFIX};
 use crate::runtime::clock::saturating_add;
 
 /// The maximum number of tries in one check. If the record is still changing after that, the last
@@ -96,15 +95,6 @@ impl Checker {
             return NodeCheck::failed(failure, changes);
         }
         let record: String = read(&reply).unwrap_or_default();
-        let is_missing = matches!(reply, Ok(redis::Value::Nil));
-        let only_looks = self.other_max_ttl == OtherMaxTtl::Look;
-        if only_looks && is_missing && !self.has_copies(connection).await {
-            let until = saturating_add(node.clock.now(), self.expected.max_ttl);
-            let (reason, kind) = ("no client has used this prefix".into(), QuarantineKind::Regular);
-            let eligibility = Eligibility::Quarantined { until, reason, kind };
-            let view = RecordView::new(changes, false, None);
-            return NodeCheck { eligibility, view, ..NodeCheck::default() };
-        }
         let mut checker = self.clone();
         if let Some(max_ttl) = self.expected.other_max_ttl(&record).and_then(|it| it.parse().ok()) {
             checker.expected.max_ttl = Duration::from_millis(max_ttl);
@@ -122,15 +112,6 @@ impl Checker {
         let eligibility = Eligibility::Quarantined { until, reason, kind: QuarantineKind::Regular };
         let view = RecordView::new(changes, false, None);
         NodeCheck { eligibility, view, ..NodeCheck::default() }
-    }
-
-    /// Returns whether the server keeps copies for this prefix. A missing record has then been evicted or
-    /// deleted, and only a full check makes the copies readable.
-    async fn has_copies(&self, connection: &Connection) -> bool {
-        let prefix =
-            self.expected.record_key.strip_prefix(MEMBERSHIP_KEY_PREFIX).unwrap_or_default();
-        let key = set_key(&format!("{QUEUE_PREFIX}{prefix}"));
-        read(&connection.pipeline.ask(words(&["EXISTS", &key])).await).unwrap_or_default()
     }
 
     /// Checks the node against the expected settings. Tries again if the record changed during the
@@ -154,7 +135,7 @@ impl Checker {
         // A record is never replaced while it is unknown whether other clients use it.
         let users = (self.other_max_ttl != OtherMaxTtl::Replace).then_some(OtherClients::Unknown);
         let permits = Permits {
-            new_record: self.expected.nodes.is_single(),
+            new_record: self.expected.nodes.is_single() && !self.only_looks(),
             anonymous_server: self.is_plain_lock(),
             cluster_member: false,
             evictions: self.address.ignores_eviction,
@@ -216,6 +197,9 @@ impl Checker {
                     self.conflict_with_other_records(node, active_at, findings.connecting_since);
                 if let Some(conflict) = conflict.await {
                     return (NodeCheck::failed(conflict, changes), false);
+                }
+                if self.only_looks() && !self.has_copies(connection).await {
+                    return (self.without_record(&joined, node.clock.now(), changes), false);
                 }
                 findings.permits.new_record = true;
                 continue;

@@ -92,9 +92,12 @@ impl Checker {
         if layout.is_sharded && hash_tag(&self.expected.record_key).is_none() {
             return Err(if layout.can_be_group { wrong_url() } else { missing_hash_tag() });
         }
-        let permits = Permits { cluster_member: true, new_record: !layout.can_be_group, ..permits };
+        let new_record = !layout.can_be_group && (permits.new_record || !self.only_looks());
+        let permits = Permits { cluster_member: true, new_record, ..permits };
         match self.run_script(connection, claim, permits).await {
-            Ok((joined, _)) if joined.state == RecordState::Missing => Err(wrong_url()),
+            Ok((joined, _)) if layout.can_be_group && joined.state == RecordState::Missing => {
+                Err(wrong_url())
+            }
             Ok((joined, _)) if layout.can_be_group && joined.has_group_record() => Err(wrong_url()),
             Err(why) if why.is_redirection() => Err(why.restated_as(NodeErrorKind::Refused)),
             result => result,
