@@ -4,7 +4,7 @@ use quorlock_testkit::group::Group;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
-use crate::advice::server::Server;
+use crate::advice::server::{Server, wait_until};
 use crate::environment::cli;
 use crate::support::{Nodes, Started, messages, text};
 
@@ -103,6 +103,7 @@ fn a_replica_without_the_record_is_refused() {
 fn a_cluster_of_one_server_answers_without_a_record() {
     let Some(server) = Server::cluster_member("") else { return };
     server.take_all_slots();
+    wait_until("the cluster is up", || server.query::<u8>(&["EXISTS", "a"]).is_ok());
     let mut status = cli();
     status.args(["status", "a"]).env("QUORLOCK_NODES", server.url()).env("QUORLOCK_PREFIX", "{a}");
     assert_eq!(text(&status.output().unwrap()), "`a`: held by nobody\n");
