@@ -1,5 +1,7 @@
 //! Tests how `lead_until` stops, retries and reports.
 
+#![expect(clippy::disallowed_methods, reason = "these tests use tokio as an application does")]
+
 use std::future::{pending, ready};
 use std::sync::{Arc, Mutex};
 

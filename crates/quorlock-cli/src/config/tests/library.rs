@@ -90,7 +90,7 @@ fn generated_configurations_give_the_same_settings_or_the_same_refusal() {
     for _ in 0..400 {
         let host = random_host(&mut random);
         let in_cli = host.resolve(&nodes(&[])).and_then(|config| {
-            mistake(&config.settings, "prefix").map_or(Ok(settings(&config.builder())), Err)
+            mistake(&config.settings, "prefix").map_or_else(|| Ok(settings(&config.builder())), Err)
         });
         assert_eq!(in_library(&host), in_cli, "{:?}", host.variables);
         assert!(!format!("{in_cli:?}").contains(SECRET), "{in_cli:?}");
