@@ -39,7 +39,7 @@ impl fmt::Display for MissCause {
             Self::Error(error) => write!(f, "{error}"),
             Self::Failed => f.write_str("the work failed"),
             Self::Abandoned => {
-                f.write_str("the job was left unfinished before this instance started; `catch_up` sets how late the most recent run may still start")
+                f.write_str("the job was left unfinished by other instances; `catch_up` sets how late the most recent run may still start")
             }
             Self::MaxAttempts => f.write_str("the work did not succeed within `max_attempts`"),
             Self::NotWaiting => {
