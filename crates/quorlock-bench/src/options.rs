@@ -91,12 +91,6 @@ pub(crate) struct Options {
     /// Write all results to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,
-    /// Write an HTML page with tables and plots to this file
-    #[arg(long, value_name = "FILE")]
-    pub(crate) html: Option<PathBuf>,
-    /// Write the plots to this directory as SVG files
-    #[arg(long, value_name = "DIR")]
-    pub(crate) plots: Option<PathBuf>,
     /// List the workloads and their contenders, and exit
     #[arg(long)]
     pub(crate) list: bool,

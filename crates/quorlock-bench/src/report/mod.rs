@@ -1,6 +1,5 @@
-//! Reports the results as a table, as JSON and as an HTML page.
+//! Reports the results as a table and as JSON.
 
-mod html;
 mod summary;
 mod table;
 
@@ -38,7 +37,7 @@ impl Record {
     }
 }
 
-/// Writes the requested output files for the first `rounds` rounds, and returns the text table.
+/// Writes the JSON file, if one is requested, for the first `rounds` rounds, and returns the text table.
 pub(crate) fn write(
     options: &Options,
     plan: &Plan,
@@ -50,15 +49,6 @@ pub(crate) fn write(
     if let Some(file) = &options.json {
         let all = json!({ "machine": machine, "summary": rows, "records": records });
         std::fs::write(file, serde_json::to_string_pretty(&all)?)?;
-    }
-    if let Some(file) = &options.html {
-        std::fs::write(file, html::page(&machine, &rows))?;
-    }
-    if let Some(directory) = &options.plots {
-        std::fs::create_dir_all(directory)?;
-        for (name, svg) in html::plots(&rows) {
-            std::fs::write(directory.join(name), svg)?;
-        }
     }
     Ok(table::table(&machine, &rows))
 }

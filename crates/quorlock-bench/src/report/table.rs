@@ -55,7 +55,7 @@ fn line(row: &Summary) -> Vec<String> {
 }
 
 /// Formats one figure as its median, its range if there were several rounds, and its ratios.
-pub(crate) fn cell(row: &Summary, figure: &str) -> String {
+fn cell(row: &Summary, figure: &str) -> String {
     let Some(spread) = row.figures.get(figure) else { return "-".to_owned() };
     let mut text = number(spread.median);
     if row.rounds > 1 {
@@ -75,7 +75,7 @@ pub(crate) fn cell(row: &Summary, figure: &str) -> String {
 }
 
 /// Returns the column heading for a figure.
-pub(crate) fn label(figure: &str) -> String {
+fn label(figure: &str) -> String {
     let known = match figure {
         "cycles_per_s" => "cycles/s",
         "direct_cycles_per_s" => "direct cycles/s",
@@ -122,7 +122,7 @@ fn unit(figure: &str) -> String {
 }
 
 /// Formats a number with fewer decimal places the larger it is.
-pub(crate) fn number(value: f64) -> String {
+fn number(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),
         large if large >= 100.0 => format!("{value:.0}"),

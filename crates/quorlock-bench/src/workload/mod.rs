@@ -97,7 +97,7 @@ pub(crate) struct Case {
     pub(crate) warm_up: Duration,
     pub(crate) window: Duration,
     pub(crate) contenders: Vec<Name>,
-    /// The figures that tables and plots show, with the most important first.
+    /// The figures that tables show, with the most important first.
     pub(crate) shown: &'static [&'static str],
     /// The name of the fault-free case in the same workload that this case is compared with.
     pub(crate) healthy: Option<String>,
