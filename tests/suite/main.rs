@@ -15,5 +15,6 @@ mod project;
 mod readers;
 mod release;
 mod renewal;
+mod scripts;
 mod support;
 mod waiting;

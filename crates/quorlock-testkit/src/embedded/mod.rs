@@ -28,6 +28,7 @@ mod ledger;
 mod pipe_net;
 mod reply;
 mod script;
+mod script_errors;
 mod server;
 mod session;
 mod sorted_set;
@@ -36,7 +37,7 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -67,7 +68,7 @@ pub(crate) const PIPE_CAPACITY: usize = 64 << 10;
 /// A Redis test double that runs inside this process.
 ///
 /// Clones refer to the same node. When the last clone is dropped, the node stops and closes its
-/// connections.
+/// connections. Dropping any clone panics if one of quorlock's own scripts has raised a Lua error.
 ///
 /// A node must be created inside a tokio runtime, but its methods can be called from anywhere.
 #[derive(Clone)]
@@ -76,6 +77,8 @@ pub struct EmbeddedNode(Arc<Owner>);
 struct Owner {
     server: Shared,
     runtime: Handle,
+    /// The server's `script_error`, which can be read while the server is locked.
+    script_error: Arc<OnceLock<String>>,
     /// The number of handles that have been given a seed for this node.
     seeded_handles: AtomicU64,
     /// Stops the thread that serves the node when its last node is dropped, if there is such a thread.
@@ -134,9 +137,17 @@ impl EmbeddedNode {
     }
 
     fn start(name: String, clock: NodeClock) -> Self {
-        let server = Arc::new(Mutex::new(Server::new(name, clock)));
+        let server = Server::new(name, clock);
+        let script_error = Arc::clone(&server.script_error);
+        let server = Arc::new(Mutex::new(server));
         let (seeded_handles, thread) = Default::default();
-        Self(Arc::new(Owner { server, runtime: Handle::current(), seeded_handles, thread }))
+        Self(Arc::new(Owner {
+            server,
+            runtime: Handle::current(),
+            script_error,
+            seeded_handles,
+            thread,
+        }))
     }
 
     /// Opens an in-memory connection to the node.

@@ -48,6 +48,11 @@ impl Scripts {
         self.sources.contains_key(sha)
     }
 
+    /// Returns the source of a script that has been loaded.
+    pub(super) fn source(&self, sha: &str) -> &[u8] {
+        &self.sources[sha]
+    }
+
     /// Compiles a script, caches its source and returns its hash.
     pub(super) fn load(&mut self, text: &[u8]) -> Result<String, String> {
         let sha = sha1_smol::Sha1::from(text).digest().to_string();
@@ -60,7 +65,7 @@ impl Scripts {
     }
 
     pub(super) fn run(&self, sha: &str, keys: &Args, argv: &Args, call: Call<'_>) -> Reply {
-        let text = &self.sources[sha];
+        let text = self.source(sha);
         let result = ENGINE.with_borrow_mut(|engine| engine.run(sha, text, [keys, argv], call));
         coverage::record(sha, text);
         result.unwrap_or_else(|error| Reply::Error(format!("ERR {error}")))

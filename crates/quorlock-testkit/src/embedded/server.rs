@@ -1,6 +1,7 @@
 //! Holds the state of an embedded node, and the view of that state that commands operate on.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -39,6 +40,10 @@ pub(crate) struct Server {
     /// What happened to each lock value. This is `None` unless a test needs it.
     pub(crate) ledger: Option<Ledger>,
     pub(crate) scripts: Scripts,
+    /// Whether the test passes invalid arguments to quorlock's scripts.
+    pub(crate) allows_script_errors: bool,
+    /// The first Lua error in one of quorlock's scripts (see `script_errors.rs`).
+    pub(crate) script_error: Arc<OnceLock<String>>,
     /// The key at which each `SCAN` cursor continues, starting with cursor 1.
     cursors: Vec<Vec<u8>>,
     pub(crate) clients: BTreeMap<ConnectionId, Client>,

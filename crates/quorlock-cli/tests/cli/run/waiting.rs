@@ -8,8 +8,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use quorlock_testkit::command_proxy::{Action, CommandProxy};
+use quorlock_testkit::{Backend, Cluster};
 
 use self::Obstacle::{Held, Outage, Quarantine};
+use crate::environment::cli;
 use crate::support::{Nodes, Started};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -178,4 +181,17 @@ fn a_completed_run_is_skipped_after_an_outage_although_its_lock_is_held() {
     for row in &mut rows {
         assert_eq!(row.process.wait().code(), Some(0), "{}", row.line);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_wait_timeout_limits_lookups_that_keep_failing_under_the_lock() {
+    let nodes = Cluster::builder(1).backend(Backend::Embedded).start().await.unwrap();
+    let is_lookup = |words: &[String]| words.iter().any(|word| word == "quorlock:done:a 1");
+    let proxy =
+        CommandProxy::start(nodes.node(0).addr(), Action::reject("TRYAGAIN").when(is_lookup));
+    let mut run = cli();
+    run.args(["run", "--wait", "1s", "--once", "1", "a", "--", "echo", "ran"])
+        .stderr(Stdio::null());
+    run.env("QUORLOCK_NODES", format!("redis://{}?quarantine=off", proxy.addr()));
+    assert_eq!(Started::new(&mut run).wait().code(), Some(69));
 }

@@ -15,6 +15,7 @@ use super::keyspace::{DATABASES, KeyEvent};
 use super::reply::{Args, Outcome, Reply, SYNTAX, integer, lossy, unknown_subcommand};
 use super::server::{Server, View};
 use super::session::Session;
+use crate::embedded::script_errors::own_error;
 
 const SHA_LENGTH: usize = 40;
 
@@ -273,7 +274,15 @@ fn evalsha(server: &mut Server, session: &mut Session, args: &Args) -> Outcome {
 fn run_script(server: &mut Server, session: &Session, sha: &str, args: &Args) -> Outcome {
     let (keys, argv) = split(args)?;
     let (scripts, mut view) = server.view(session);
-    Ok(scripts.run(sha, keys, argv, &mut |words| run_in_script(&mut view, words)))
+    let reply = scripts.run(sha, keys, argv, &mut |words| run_in_script(&mut view, words));
+    // A script cannot be blamed for a reply that the test has made up.
+    if server.canned.is_none()
+        && !server.allows_script_errors
+        && let Some(error) = own_error(&reply, &session.name, || server.scripts.source(sha))
+    {
+        server.script_error.get_or_init(|| error);
+    }
+    Ok(reply)
 }
 
 fn script(server: &mut Server, _: &mut Session, args: &Args) -> Outcome {

@@ -272,6 +272,8 @@ async fn replies_to_random_lock_commands_match_a_real_server() {
     for seed in 0..300 {
         let query = if seed % 2 == 0 { "" } else { "?protocol=resp3" };
         let mut pair = Pair::new(&server, query).await;
+        // Some of the random arguments are invalid.
+        pair.node.allow_script_errors();
         pair.transcript.push(format!("seed {seed}"));
         let mut shas = Vec::new();
         for script in SCRIPTS {
