@@ -8,7 +8,7 @@ use quorlock::seam::scripts;
 use super::EmbeddedNode;
 use super::reply::Reply;
 
-/// How the errors of the interpreter begin, as opposed to those of a command or of `redis.error_reply`.
+/// The prefixes of the interpreter's errors. Errors from a command or `redis.error_reply` have other prefixes.
 const LUA_ERRORS: [&str; 2] = ["ERR user_script:", "ERR Lua redis lib "];
 
 /// Returns the message if `reply` is a Lua error in one of quorlock's scripts. `client` is the name of the
