@@ -1,7 +1,7 @@
 //! Starts the same nightly job in three processes, of which only one does the work.
 //!
-//! `start` and `job` are the program from `docs/jobs.md`, where `start` is called `main`. The
-//! `scheduler` module takes the place of cron on three hosts.
+//! `start` and `job` are the program to copy, with `start` as its `main`. The `scheduler` module
+//! takes the place of cron on three hosts.
 //!
 //! ```sh
 //! cargo run -p quorlock-testkit --bin nodes -- 5 \

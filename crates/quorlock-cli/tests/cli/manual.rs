@@ -1,6 +1,7 @@
 //! Checks the CLI's manual against the binary.
 //!
 //! The commands in the `console` blocks of the first pages run in a single shell, on real servers.
+//! `scripts/tutorial` runs those of `docs/tutorial.md`, which need containers and PostgreSQL.
 //! The example file in `docs/command.md` must be valid and list every setting.
 
 use std::collections::BTreeSet;
@@ -13,11 +14,11 @@ use crate::environment::isolated;
 
 /// The pages with `console` blocks, in the order in which they build on each other.
 fn tutorial() -> String {
-    ["getting-started.md", "cron-jobs.md", "deployment.md"].map(manual_page).concat()
+    ["getting-started.md", "cron-jobs.md"].map(manual_page).concat()
 }
 
 /// The ports of the tutorial's servers.
-const PORTS: [&str; 3] = ["7001", "7002", "7003"];
+const PORTS: [&str; 1] = ["7001"];
 
 /// Matches any text within a line. On a line by itself, it matches any number of lines.
 const WILDCARD: &str = "...";
@@ -103,7 +104,7 @@ fn the_tutorial_commands_print_the_documented_output() {
     // Move the example's time to this hour, because a start just before it would sleep.
     let page = page.replace("\"0 2 ", &jiff::Timestamp::now().strftime("\"0 %H ").to_string());
     let steps = steps(&page);
-    assert!(steps.len() > 10, "expected the tutorial's `console` blocks");
+    assert!(steps.len() >= 5, "expected the tutorial's `console` blocks");
 
     let directory = tempfile::tempdir().unwrap();
     // The trap shuts down the servers when the shell exits, even after a failure.

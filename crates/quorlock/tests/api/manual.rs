@@ -1,5 +1,4 @@
-//! Tests the listings in the manual that cannot run as doctests: programs that need servers, and
-//! SQL statements.
+//! Tests the library guide's SQL statements, which cannot run as doctests.
 
 use rusqlite::{Connection, params};
 
@@ -13,22 +12,6 @@ pub(crate) fn blocks(page: &str, fence: &str) -> Vec<&'static str> {
 
 fn statements() -> Vec<&'static str> {
     blocks("library.md", "```sql\n")
-}
-
-#[test]
-fn programs_that_need_servers_match_the_examples_that_ci_runs() {
-    let examples = [
-        ("serve", include_str!("../../examples/service.rs")),
-        ("start", include_str!("../../examples/nightly.rs")),
-    ];
-    let programs = ["library.md", "services.md", "jobs.md"]
-        .map(|page| blocks(page, "```rust,no_run\n"))
-        .concat();
-    assert_eq!(programs.len(), examples.len(), "each `no_run` listing needs an example");
-    for (program, (main, example)) in programs.into_iter().zip(examples) {
-        let program = program.replace("async fn main()", &format!("async fn {main}()"));
-        assert!(example.contains(&program), "{program}");
-    }
 }
 
 #[test]
