@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorlock::{Error, Redlock};
 
-pub(super) use self::listing::Database;
+pub(super) use self::listing::{Database, FencedDatabase, fenced_restock};
 
 /// A way to write [`restock`].
 #[derive(Clone, Copy, Debug)]
@@ -136,5 +136,22 @@ mod listing {
             database.write(stock + 1).await;
         };
         redlock.lock("stock").run(work).await
+    }
+
+    pub trait FencedDatabase {
+        fn read(&self, token: u64) -> impl Future<Output = u64> + Send;
+        /// Returns `false` if the database has seen a newer token.
+        fn write(&self, token: u64, stock: u64) -> impl Future<Output = bool> + Send;
+    }
+
+    pub async fn fenced_restock(
+        redlock: &Redlock,
+        database: &impl FencedDatabase,
+    ) -> Result<bool, Error> {
+        let work = async |token: quorlock::FencingToken| {
+            let stock = database.read(token.into()).await;
+            database.write(token.into(), stock + 1).await
+        };
+        redlock.lock("stock").fenced().run(work).await
     }
 }
