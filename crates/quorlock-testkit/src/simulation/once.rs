@@ -111,12 +111,14 @@ impl Worker {
         let (run_id, limit) = (&job.run_id, request_timeout(job.ttl));
         let (has_started, has_record) = (AtomicBool::new(false), AtomicBool::new(false));
         let _in_flight = self.counters.operation(self.client);
-        let granted = jobs.begin(self.client, run_id);
+        let remember_for = self.plan.remember_for(run_id);
+        let granted = jobs.begin(self.client, run_id, remember_for);
         let work = async {
             let _in_flight = self.counters.operation(self.client);
             has_started.store(true, Ordering::Relaxed);
             if !self.record.is_healed() {
                 self.counters.note_features(&[job.caller.feature()]);
+                self.counters.note_features(remember_for.map(|_| Feature::RememberFor).as_slice());
             }
             jobs.step(self.client, JobStep::Working);
             self.record.note(format!("{} starts run {run_id}", self.name));
@@ -138,7 +140,10 @@ impl Worker {
             self.read_completion_records(&completion_key(run_id), limit, &has_record).await;
             pending().await
         };
-        let request = self.redlock.lock(JOB).ttl(job.ttl).wait_for(job.wait);
+        let mut request = self.redlock.lock(JOB).ttl(job.ttl).wait_for(job.wait);
+        if let Some(time) = remember_for {
+            request = request.remember_for(time);
+        }
         let mut run = pin!(async {
             let outcome = match job.policy() {
                 None => request.run_job(run_id, work).await?,

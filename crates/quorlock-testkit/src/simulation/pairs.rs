@@ -34,6 +34,7 @@ pub(super) enum Feature {
     RunJob,
     SchedulerJob,
     CliJob,
+    RememberFor,
 }
 
 /// Returns the names of the features that the workload uses.
