@@ -34,7 +34,7 @@ local old_process, since, old_max_ttl, nodes = string.match(old or '', '^1 (%S+)
 local is_renamed = nodes and nodes ~= ARGV[1] and not string.find(nodes .. ARGV[1], ',', 1, true)
 if old and (old_max_ttl ~= ARGV[2] or nodes ~= ARGV[1] and not is_renamed) then
   return { 'mismatch', old }
-elseif old and old_process == process and since + ARGV[2] <= now then
+elseif old_process == process and since + ARGV[2] <= now then
   return { 'known', 0 }
 elseif is_renamed then
   return { 'renamed', 0 }

@@ -40,11 +40,11 @@ if not has_room(index, name, ARGV[8]) then
 end
 set_expiry()
 
-local score = tonumber(redis.call('ZSCORE', history, replaced) or '')
+local score = tonumber(redis.call('ZSCORE', history, replaced))
 if not score then
   score = now - ARGV[4]
   -- A new attempt comes last even if this node's clock has been set back.
-  local newest = tonumber(redis.call('ZRANGE', history, '-1', '-1', 'WITHSCORES')[2] or '')
+  local newest = tonumber(redis.call('ZRANGE', history, '-1', '-1', 'WITHSCORES')[2])
   if replaced == '' and newest then
     score = math.max(score, newest + 1)
   end

@@ -47,6 +47,6 @@ local function start(is_renamed)
   end
   -- Add a safety margin of two seconds. The server computes its uptime from two timestamps that are
   -- each truncated to whole seconds, and starts counting before it accepts connections.
-  return math.min(now, now - uptime * 1000 + 2000)
+  return now - uptime * 1000 + 2000
 end
 
