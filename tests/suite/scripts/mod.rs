@@ -1,29 +1,22 @@
 //! Tests single rules of the Lua scripts, by calling the scripts directly on an embedded node.
+//!
+//! The cases are in the text files of this directory, whose format `transcript.rs` describes.
 
-mod copies;
-mod locks;
-mod node_check;
-mod queue;
+mod transcript;
 
-use quorlock_testkit::embedded::{EmbeddedNode, Reply};
+use expect_test::expect_file;
 
-fn eval(node: &EmbeddedNode, script: &str, keys: &[&str], args: &[&str]) -> Reply {
-    node.run(&[&["EVAL", script, &keys.len().to_string()], keys, args].concat())
+macro_rules! transcripts {
+    ($($name:ident)+) => {$(
+        #[tokio::test(start_paused = true)]
+        async fn $name() {
+            let file = expect_file![concat!(stringify!($name), ".txt")];
+            file.assert_eq(&transcript::replay(&file.data()));
+        }
+    )+};
 }
 
-#[track_caller]
-fn items(reply: Reply) -> Vec<Reply> {
-    let Reply::Array(items) = reply else { panic!("expected an array, but got {reply:?}") };
-    items
-}
-
-/// Returns the node's Unix time in milliseconds.
-fn now(node: &EmbeddedNode) -> i64 {
-    let script = "local time = redis.call('TIME') return time[1] * 1000 + time[2] / 1000";
-    eval(node, script, &[], &[]).int().expect("the script returns a number")
-}
-
-/// Returns a lock value or queue entry of the client with this number.
-fn value_of(client: u8) -> String {
-    format!("{client:08x}-0000-4000-8000-000000000000:{client:032x}")
+transcripts! {
+    acquire fencing renew release readers batch copies copies_of_records bootstrap node_check
+    node_check_start node_check_evictions node_check_sweep inspection queue history
 }

@@ -188,12 +188,22 @@ impl EmbeddedNode {
     /// the node is paused, failing or down, and is not included in [`commands`](Self::commands) or
     /// [`log`](Self::log).
     pub fn run(&self, command: &[&str]) -> Reply {
+        self.run_in(Session::observer(), command)
+    }
+
+    /// Like [`run`](Self::run), but the node's faults apply, as they do to a client.
+    #[doc(hidden)]
+    pub fn run_as_client(&self, command: &[&str]) -> Reply {
+        self.run_in(Session { observer: false, ..Session::observer() }, command)
+    }
+
+    fn run_in(&self, mut session: Session, command: &[&str]) -> Reply {
         let args: Vec<Vec<u8>> = command.iter().map(|word| word.as_bytes().to_vec()).collect();
         if args.is_empty() {
             return Reply::error("ERR empty command");
         }
         self.with(|server| {
-            let reply = server.execute(&mut Session::observer(), &args);
+            let reply = server.execute(&mut session, &args);
             server.notify_trackers();
             reply
         })
@@ -258,7 +268,7 @@ impl EmbeddedNode {
 
     /// Returns the most recent 4,096 commands from clients, with their arguments, oldest first.
     pub fn log(&self) -> Vec<String> {
-        self.with(|server| server.stats.log.iter().cloned().collect())
+        self.with(|server| server.stats.log.iter().map(|command| lossy(command)).collect())
     }
 
     /// Returns the commands that the node has executed since the previous call. Those that a script

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value};
+use quorlock::seam::scripts;
 
 use super::coverage;
 use super::reply::{Args, Reply, lossy};
@@ -53,12 +54,16 @@ impl Scripts {
         &self.sources[sha]
     }
 
-    /// Compiles a script, caches its source and returns its hash.
+    /// Checks that a script compiles, caches its source and returns its hash.
     pub(super) fn load(&mut self, text: &[u8]) -> Result<String, String> {
         let sha = sha1_smol::Sha1::from(text).digest().to_string();
         if !self.sources.contains_key(&sha) {
-            let compiled = ENGINE.with_borrow_mut(|engine| engine.compile(&sha, text).map(drop));
-            compiled.map_err(|error| compile_error(&error))?;
+            // Every client loads all of the library's scripts, of which a test runs only a few.
+            if !scripts::is_preloaded(text) {
+                let compiled =
+                    ENGINE.with_borrow_mut(|engine| engine.compile(&sha, text).map(drop));
+                compiled.map_err(|error| compile_error(&error))?;
+            }
             self.sources.insert(sha.clone(), text.to_vec());
         }
         Ok(sha)

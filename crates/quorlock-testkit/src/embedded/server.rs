@@ -99,7 +99,7 @@ pub(crate) struct Stats {
     pub(crate) answered: u64,
     /// The number of commands that ran a batch of several requests.
     pub(crate) batches: u64,
-    pub(crate) log: VecDeque<String>,
+    pub(crate) log: VecDeque<Vec<u8>>,
 }
 
 impl Server {
@@ -304,8 +304,7 @@ impl Stats {
         if self.log.len() == LOG_LIMIT {
             self.log.pop_front();
         }
-        let words: Vec<String> = args.iter().map(|arg| lossy(arg)).collect();
-        self.log.push_back(words.join(" "));
+        self.log.push_back(args.join(&b' '));
     }
 }
 

@@ -153,8 +153,14 @@ impl Command {
     }
 
     /// Returns the reply that a test has set for this command, if any.
-    fn canned(&self, canned: Option<&(&str, Reply)>) -> Option<Outcome> {
-        canned.filter(|(name, _)| *name == self.name).map(|(_, reply)| match reply {
+    fn canned(&self, canned: Option<&(&str, Reply)>, args: &Args) -> Option<Outcome> {
+        let applies = |pattern: &str| match pattern.split_once(' ') {
+            Some((name, key)) => {
+                name == self.name && args.get(1).is_some_and(|it| it == key.as_bytes())
+            }
+            None => pattern == self.name,
+        };
+        canned.filter(|(pattern, _)| applies(pattern)).map(|(_, reply)| match reply {
             Reply::Error(line) => Err(line.clone()),
             reply => Ok(reply.clone()),
         })
@@ -163,7 +169,7 @@ impl Command {
     /// Executes a command that only needs a [`View`]. These are the only commands that scripts can
     /// call.
     pub(crate) fn run_in(&self, view: &mut View<'_>, args: &Args) -> Outcome {
-        if let Some(outcome) = self.canned(view.canned) {
+        if let Some(outcome) = self.canned(view.canned, args) {
             return outcome;
         }
         if view.info.version == redis_6_0::VERSION {
@@ -228,7 +234,9 @@ impl Server {
         {
             return Err(line.clone());
         }
-        if let Some(outcome) = command.canned(self.canned.as_ref().filter(|_| !session.observer)) {
+        if let Some(outcome) =
+            command.canned(self.canned.as_ref().filter(|_| !session.observer), args)
+        {
             return outcome;
         }
         match command.run {
