@@ -123,7 +123,7 @@ fn g7_memory_for_a_frozen_node_is_bounded_and_freed_when_it_resumes() {
 
 #[test]
 fn g7_released_locks_leak_no_memory() {
-    let figures = Figures::measure("slope", &["--slope", "0", "--batches", scaled("12", "40")]);
+    let figures = Figures::measure("slope", &["--slope", "0", "--batches", scaled("6", "40")]);
     figures.assert_at_most("cycles_failed", 0.0);
     figures.assert_at_most("bytes_most", BUFFER_BYTES);
     // The limit is smaller than a lock value, a request or a task, so leaking any of those fails

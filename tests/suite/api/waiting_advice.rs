@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream};
 use quorlock::Redlock;
+use quorlock_testkit::scaled;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -67,17 +68,17 @@ async fn spawning_the_calls_of_a_slow_stream_keeps_it_from_delaying_other_calls(
 
 #[tokio::test(start_paused = true)]
 async fn each_caller_takes_its_work_and_about_two_round_trips() {
-    const CALLERS: u32 = 100;
+    let callers: u32 = scaled(40, 100);
     for work in [Duration::ZERO, 6 * MS] {
         let (nodes, _, _) = pipes(1);
         let handles = clients(4, &nodes, ROUND_TRIP).await;
         let started = Instant::now();
         let mut calls = JoinSet::new();
-        for (_, redlock) in (0..CALLERS).zip(handles.iter().cycle()) {
+        for (_, redlock) in (0..callers).zip(handles.iter().cycle()) {
             calls.spawn(redlock.lock("popular").run(async move { sleep(work).await }));
         }
         assert!(calls.join_all().await.iter().all(Result::is_ok));
-        let handover = started.elapsed() / CALLERS - work;
+        let handover = started.elapsed() / callers - work;
         println!("work: {work:?}, handover: {handover:?}");
         assert!(handover <= ROUND_TRIP * 5 / 2);
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorlock::Event;
 use quorlock_testkit::embedded::EmbeddedNode;
+use quorlock_testkit::sampled;
 use tokio::time::sleep;
 
 use crate::healthy::driver::{History, Service};
@@ -59,7 +60,7 @@ fn every_call() -> Vec<Call> {
 
 #[tokio::test(start_paused = true)]
 async fn every_kind_of_call_reports_a_missing_quorum() {
-    let calls = every_call();
+    let calls = Vec::from_iter(sampled(11, every_call()));
     // Each call has its own handle and name, so that it learns nothing from the others.
     let mut workload = Workload::new(calls.len(), 3, 4 * MS);
     for (handle, (call, name)) in calls.iter().zip(names(calls.len())).enumerate() {

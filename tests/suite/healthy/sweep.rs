@@ -13,7 +13,7 @@ const WORKLOADS: u64 = 40;
 async fn random_workloads_cause_no_error_and_no_alarm() {
     let first = seed().wrapping_mul(WORKLOADS);
     let mut failures = Vec::new();
-    for offset in 0..scaled(4, WORKLOADS) {
+    for offset in 0..scaled(2, WORKLOADS) {
         let workload = Workload::random(first.wrapping_add(offset));
         let history = run(&workload).await;
         for finding in findings(&workload, &history).await {

@@ -96,7 +96,7 @@ async fn g1_every_call_has_the_same_result_as_on_a_server_that_loses_no_keys() {
         [&evicting, &intact].map(|it| Client { redlock: it.client(), held: Vec::new() });
     let mut dice = Dice::new(seed(), "copies");
     let (mut granted, mut denied) = (0, 0);
-    for number in 0..scaled(1_000, 5_000) {
+    for number in 0..scaled(400, 5_000) {
         // Steps without a pause give their copies the same score.
         if dice.chance(0.3) {
             sleep(700 * MS).await;
@@ -118,7 +118,7 @@ async fn g1_every_call_has_the_same_result_as_on_a_server_that_loses_no_keys() {
     // Only the start of the copies and the records of jobs outlast the locks.
     clients[0].held.clear();
     sleep(MINUTE + SECOND).await;
-    for _ in 0..500 {
+    for _ in 0..scaled(100, 500) {
         clients[0].redlock.try_lock("last").await.unwrap().release().await.unwrap();
     }
     let left = evicting.0[0].run(&["ZRANGE", COPIES, "0", "100000000000", "BYSCORE"]);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
 use quorlock::JobOutcome;
+use quorlock_testkit::scaled;
 use tokio::time::{sleep, timeout};
 
 use crate::support::call_kinds::{Kind, SECOND_NAME_SUFFIX};
@@ -78,7 +79,8 @@ async fn polls_per_call(kind: Kind, obstacle: Obstacle, size: u32) -> f64 {
 }
 
 async fn assert_linear(kinds: &[Kind], obstacle: Obstacle) {
-    for &kind in kinds {
+    // At the small scale, each obstacle has one kind of call.
+    for &kind in kinds.iter().cycle().skip(obstacle as usize).take(scaled(1, kinds.len())) {
         let small = polls_per_call(kind, obstacle, SMALL).await;
         let large = polls_per_call(kind, obstacle, LARGE).await;
         assert!(small >= 1.0, "{kind:?}: every call should have been due, but got {small} polls");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorlock_testkit::scaled;
+use quorlock_testkit::{sampled, scaled};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::embedded::clients;
@@ -39,7 +39,7 @@ async fn served(handles: usize, cancels: bool) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn g10_canceled_waits_do_not_leave_an_overloaded_lock_free() {
-    for handles in [1, 10] {
+    for handles in sampled(2, [1, 10]) {
         let with_wait_for = served(handles, false).await;
         let with_timeout = served(handles, true).await;
         assert!(with_wait_for >= 20, "{handles} handles: {with_wait_for}");

@@ -126,6 +126,7 @@ async fn call(
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 async fn the_queues_of_a_fleet_do_not_keep_a_small_server_saturated() {
     let fleet = Fleet {
         nodes: 1,
@@ -142,6 +143,7 @@ async fn the_queues_of_a_fleet_do_not_keep_a_small_server_saturated() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 async fn the_probes_of_a_fleet_do_not_keep_small_servers_saturated() {
     let fleet = Fleet {
         nodes: 3,
@@ -174,6 +176,7 @@ async fn the_semaphores_of_a_fleet_do_not_keep_a_small_server_saturated() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 async fn the_polls_of_fenced_locks_behind_long_holds_do_not_sustain_an_overload() {
     let (nodes, ..) = pipes(1);
     nodes[0].limit_capacity(Duration::from_micros(250), Duration::from_micros(2_200));

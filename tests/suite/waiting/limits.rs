@@ -84,6 +84,7 @@ async fn outcome(kind: &str, wait_for: Option<Duration>, obstacles: &[Obstacle])
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 async fn each_call_waits_as_the_table_says() {
     let sequences: [&[Obstacle]; 7] = [
         &[Held],

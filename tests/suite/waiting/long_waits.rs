@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorlock::{Error, Redlock, Retry};
 use quorlock_testkit::embedded::EmbeddedNode;
+use quorlock_testkit::sampled;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::embedded::{clients, commands, forbid, handle_with_retry};
@@ -113,7 +114,7 @@ async fn a_waiter_with_tracking_reads_the_key_on_one_node_per_second() {
 /// With one handle, calls grow old in its own queue. With many, they do so while they poll.
 #[tokio::test(start_paused = true)]
 async fn g10_the_backlog_behind_a_long_hold_clears_without_tracking() {
-    for (count, hold, interval) in [(1, 20 * MS, 200 * MS), (16, 300 * MS, 500 * MS)] {
+    for (count, hold, interval) in sampled(2, [(1, 20 * MS, 200 * MS), (16, 300 * MS, 500 * MS)]) {
         let (nodes, ..) = pipes(1);
         nodes[0].refuse_tracking();
         let handles = clients(count, &nodes, 2 * MS).await;

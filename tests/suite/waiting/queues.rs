@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorlock::{Error, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
-use quorlock_testkit::{Backend, USER, scaled, skip};
+use quorlock_testkit::{Backend, USER, sampled, scaled, skip};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -226,7 +226,7 @@ async fn a_queued_waiter_gives_up_if_only_a_minority_remains_and_it_shows_a_hold
 #[tokio::test(start_paused = true)]
 async fn the_cost_of_a_handover_does_not_grow_with_the_number_of_waiting_handles() {
     let mut costs = Vec::new();
-    for size in [5, 50, 200].into_iter().take(scaled(2, 3)) {
+    for &size in scaled(&[5, 20][..], &[5, 50, 200]) {
         let (nodes, net, _) = pipes(5);
         let guard = handle(&nodes, &net).lock("r").await.unwrap();
         let mut crowd = Crowd::wait(size, &nodes, &net).await;
@@ -264,7 +264,7 @@ async fn g4_a_canceled_waiter_leaves_no_queue_entry() {
 
 #[tokio::test(start_paused = true)]
 async fn g4_a_call_dropped_while_joining_a_queue_leaves_no_entry() {
-    for after in 0..40 {
+    for after in sampled(3, 0..40) {
         let (nodes, guard, other) = contended_lock().await;
         nodes.iter().for_each(|node| node.slow(MS));
         let waiting = timeout(after * MS / 2, other.lock("r").into_future()).await;
@@ -281,7 +281,7 @@ async fn a_queue_stays_as_small_as_its_waiters_however_long_the_first_one_waits(
     let (nodes, guard, patient) = contended_lock().await;
     let standby = spawn_waiter(&patient);
     let other = handle_with_retry(Retry::DEFAULT, &nodes, &PipeNet::new(nodes.iter().cloned()));
-    for _ in 0..100 {
+    for _ in 0..scaled(40, 100) {
         other.lock("r").wait_for(100 * MS).await.unwrap_err();
     }
     sleep(MS).await;
@@ -343,11 +343,13 @@ async fn g4_close_removes_the_queue_entry_of_a_call_that_is_still_waiting() {
 
 #[tokio::test(start_paused = true)]
 async fn g7_waiting_handles_do_not_depend_on_the_node_that_stores_their_queue() {
-    for down in 0..5 {
+    let size = scaled(3, 5);
+    let handles = scaled(4, 10);
+    for down in 0..size {
         for is_frozen in [true, false] {
-            let (nodes, net, _) = pipes(5);
+            let (nodes, net, _) = pipes(size);
             let guard = handle_with_retry(Retry::DEFAULT, &nodes, &net).lock("r").await.unwrap();
-            let mut crowd = Crowd::wait(10, &nodes, &net).await;
+            let mut crowd = Crowd::wait(handles, &nodes, &net).await;
             if is_frozen {
                 nodes[down].pause()
             } else {
@@ -355,7 +357,7 @@ async fn g7_waiting_handles_do_not_depend_on_the_node_that_stores_their_queue() 
             }
             let released = Instant::now();
             guard.release().await.unwrap();
-            assert_eq!(crowd.until_served().await.0.len(), 10);
+            assert_eq!(crowd.until_served().await.0.len(), handles);
             let took = released.elapsed();
             assert!(took <= 2 * FALLBACK_POLL[1], "node {down}, frozen: {is_frozen}: {took:?}");
             nodes[down].resume();

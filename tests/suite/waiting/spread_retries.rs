@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorlock::{Error, Event, Redlock};
 use quorlock_testkit::embedded::EmbeddedNode;
+use quorlock_testkit::{sampled, scaled};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -80,7 +81,9 @@ async fn time_until_served(calls: Calls) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn from_eight_retrying_calls_on_all_but_one_pause_for_longer() {
-    for kind in [Kind::Exclusive, Kind::Fenced, Kind::Read, Kind::SeveralNames, Kind::AnyOf] {
+    for kind in
+        sampled(5, [Kind::Exclusive, Kind::Fenced, Kind::Read, Kind::SeveralNames, Kind::AnyOf])
+    {
         for (count, expected) in [(7, 7), (8, 1), (40, 1)] {
             let rig = Rig::new(3).await;
             rig.set_round_trip(TOO_SLOW);
@@ -95,7 +98,7 @@ async fn from_eight_retrying_calls_on_all_but_one_pause_for_longer() {
 async fn retries_after_error_replies_are_not_spread_out() {
     let rig = Rig::new(3).await;
     rig.nodes.iter().for_each(|node| node.fail_with(Some("OOM command not allowed".to_owned())));
-    let failures = rig.failures(Kind::Exclusive, 16).await;
+    let failures = rig.failures(Kind::Exclusive, scaled(8, 16)).await;
     assert!(failures.iter().all(|failures| *failures > 30), "{failures:?}");
 }
 

@@ -12,3 +12,9 @@ pub fn scaled<T>(small: T, full: T) -> T {
         _ => panic!("QUORLOCK_SCALE must be `full` or empty, but it is `{scale}`"),
     }
 }
+
+/// Returns the first and then every `step`th of `cases`, or all of them if `QUORLOCK_SCALE` is `full`.
+#[doc(hidden)]
+pub fn sampled<T>(step: usize, cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    cases.into_iter().step_by(scaled(step, 1))
+}

@@ -4,6 +4,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::process::Signal;
 
+use quorlock_testkit::sampled;
+
 use crate::support::{Nodes, Started, text, until, without_wait_reason};
 
 /// Returns for how many seconds each node keeps the lock `a`.
@@ -14,7 +16,7 @@ fn seconds_left(nodes: &Nodes) -> Vec<i64> {
 
 #[test]
 fn a_killed_run_does_not_start_its_cooldown() {
-    for count in [1, 3] {
+    for count in sampled(2, [1, 3]) {
         let nodes = Nodes::with(count, "");
         let options = "-n --ttl 10s --hold-at-least 35d a";
         let run = Started::new(&mut nodes.script(options, "echo ran; sleep 60"));
@@ -27,6 +29,7 @@ fn a_killed_run_does_not_start_its_cooldown() {
 
         run.process().child().signal(Signal::KILL);
         assert!(seconds_left(&nodes).iter().all(|left| *left <= 10));
+        until("the lock has expired", || (nodes.keys("a") == 0).then_some(()));
         until("the attempt has died", || shows("history a", "died"));
         assert!(nodes.script("-w 20s a", "true").status().unwrap().success());
     }

@@ -53,7 +53,7 @@ fn ten_times_as_many_jobs_with_full_histories_take_at_most_ten_times_the_traffic
         assert_eq!(text(&output).matches(" succeeded ").count(), added.end, "{}", text(&output));
         [proxy.reply_bytes(), proxy.received().concat().len()]
     };
-    let jobs = scaled(20, 100);
+    let jobs = scaled(6, 100);
     let (few, many) = (traffic(0..jobs), traffic(jobs..10 * jobs));
     assert!(many[0] <= 10 * few[0] && many[1] <= 10 * few[1], "{few:?} {many:?}");
     assert!(many[0] < 10 * jobs * entries.concat().len() / 2, "only the latest attempts are read");

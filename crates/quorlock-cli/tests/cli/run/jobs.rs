@@ -5,7 +5,7 @@ use std::process::Stdio;
 use jiff::Timestamp;
 use quorlock::seam::cli::MAX_KEY_BYTES;
 use quorlock::seam::cli::history::{MAX_JOBS, MAX_UNSCHEDULED_JOBS};
-use quorlock_testkit::skip;
+use quorlock_testkit::{sampled, scaled, skip};
 
 use super::history::{hourly_entry, job_row, json_lines, outcomes, quorlock};
 use crate::support::{Nodes, Started, text, until};
@@ -80,12 +80,14 @@ fn every_job_is_listed_at_the_limit_and_a_job_beyond_it_is_explained() {
         redis.call('ZADD', 'quorlock:history:' .. name, '1', ARGV[4])
         redis.call('ZADD', 'quorlock:jobs:', '9000000000000', name)
     end";
-    // The list of jobs has several megabytes.
+    // At full scale, the list of jobs has several megabytes.
     let nodes = Nodes::with(1, "").with_long_ttl();
     let entry = "1\tat=1\tclient=c\tpid=1\tend=ok:0\tms=5";
-    let padding = "x".repeat(MAX_KEY_BYTES - 4);
+    let padding = "x".repeat(scaled(1, MAX_KEY_BYTES - 4));
     let mut total = 0;
-    for (count, option) in [(MAX_UNSCHEDULED_JOBS, "--once 1"), (MAX_JOBS, "--schedule @daily")] {
+    for (count, option) in
+        sampled(2, [(MAX_UNSCHEDULED_JOBS, "--once 1"), (MAX_JOBS, "--schedule @daily")])
+    {
         let [from, to] = [total, count].map(|it: usize| it.to_string());
         nodes.query(&["EVAL", ADD_JOBS, "0", &from, &to, &padding, entry]);
         total = count;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
-use quorlock_testkit::manual_page;
+use quorlock_testkit::{manual_page, sampled};
 use rustix::process::Signal;
 use tempfile::{TempDir, tempdir};
 
@@ -161,7 +161,9 @@ fn a_renamed_job_neither_repeats_its_latest_run_nor_skips_the_next_one() {
 #[test]
 fn pausing_a_job_skips_only_the_marked_runs() {
     let listing = commands("### How do I pause a job for a week?", "\n#")[0];
-    for (is_running, skips_today) in [(false, true), (false, false), (true, true), (true, false)] {
+    for (is_running, skips_today) in
+        sampled(3, [(false, true), (false, false), (true, true), (true, false)])
+    {
         let (mut hosts, mut previous) = Hosts::just_before_a_run(is_running);
         let day = if skips_today { hosts.today } else { hosts.today.tomorrow().unwrap() };
         let pause = listing
@@ -225,7 +227,7 @@ fn a_stopped_job_is_retried_unless_its_run_is_marked_as_done() {
 #[test]
 fn a_daily_job_that_is_moved_just_before_it_is_due_runs_once_that_day() {
     // The scheduler starts the job at the later hour. The earlier one needs a start by hand.
-    for (is_running, hour) in [(false, 1), (false, 3), (true, 1), (true, 3)] {
+    for (is_running, hour) in sampled(3, [(false, 1), (false, 3), (true, 1), (true, 3)]) {
         let (mut hosts, mut previous) = Hosts::just_before_a_run(is_running);
         if hour == 3 {
             hosts.set_time(3, 0);

@@ -4,6 +4,7 @@
 //! job `bad` that has failed, and the export `backup`. The name `free` is unused.
 
 use jiff::Timestamp;
+use quorlock_testkit::{sampled, scaled};
 
 use self::State::{
     Conflicting, Crowded, Damaged, Healthy, Minority, MinorityAndOneDown, OneDown, OtherMaxTtl,
@@ -363,7 +364,8 @@ fn check_cells(fixture: &mut Fixture, state: State, cells: impl IntoIterator<Ite
         fixture.crash_one();
     }
     let mut failures = Vec::new();
-    for (line, outcome) in cells {
+    // At the small scale, the states take turns with the command lines.
+    for (line, outcome) in sampled(3, cells.into_iter().skip(scaled(state as usize % 3, 0))) {
         prepare(fixture, state, &lease);
         failures.extend(outcome.check(fixture, &without_futile_waits(line, state)));
     }

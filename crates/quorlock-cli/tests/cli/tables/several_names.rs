@@ -3,6 +3,8 @@
 //! `NAMES` stands for two names. The lock `good` is free, and its job has succeeded. The other name
 //! has a problem, and comes both before and after `good`, on the command line and in the alphabet.
 
+use quorlock_testkit::sampled;
+
 use self::Problem::{Damaged, Failed, Held, Lost, Unknown};
 use super::fixture::{Fixture, OTHER_HOLDER};
 use super::outcome::{Outcome, assert_no_failures, exits};
@@ -92,7 +94,7 @@ fn one_good_name_does_not_hide_the_problem_of_another() {
     let mut fixture = Fixture::start(1);
     let mut failures = Vec::new();
     for other in ["bad", "worse"] {
-        for names in [["good", other], [other, "good"]] {
+        for names in sampled(2, [["good", other], [other, "good"]]) {
             for (problem, line, outcome) in cells(other) {
                 prepare(&mut fixture, problem, other, &names);
                 let line = line.replace("NAMES", &names.join(" "));

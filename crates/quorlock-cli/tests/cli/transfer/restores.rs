@@ -152,7 +152,7 @@ fn an_old_file_can_be_imported_repeatedly_while_fenced_jobs_run() {
     site.run("quorlock export old", 0);
     let lock = site.nodes.query(&["GET", "lock:held"]);
 
-    for run in 1..=scaled(4, 50) {
+    for run in 1..=scaled(2, 50) {
         let script =
             format!("quorlock import old & run={run}; {job} && wait $! && quorlock import old");
         tokens += &site.run(&script, 0);
