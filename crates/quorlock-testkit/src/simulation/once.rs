@@ -112,7 +112,7 @@ impl Worker {
         let (has_started, has_record) = (AtomicBool::new(false), AtomicBool::new(false));
         let _in_flight = self.counters.operation(self.client);
         let remember_for = self.plan.remember_for(run_id);
-        let granted = jobs.begin(self.client, run_id, remember_for);
+        let granted = jobs.begin(self.client, run_id, self.plan.record_lifetime(run_id));
         let work = async {
             let _in_flight = self.counters.operation(self.client);
             has_started.store(true, Ordering::Relaxed);
