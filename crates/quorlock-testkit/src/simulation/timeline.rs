@@ -369,7 +369,7 @@ mod tests {
     #[test]
     fn the_html_page_has_every_lane_and_no_external_resources() {
         let mut plan = Plan::draw(14, Assumptions::Kept);
-        plan.deals = 2;
+        plan.deals = crate::scaled(2, plan.deals);
         let page = html(&plan, &run(&plan));
         let nodes = (0..plan.nodes).map(|node| format!("n{node}"));
         for lane in lanes(&plan).into_iter().chain(nodes) {

@@ -3,7 +3,7 @@
 //! `NAMES` stands for two names. The lock `good` is free, and its job has succeeded. The other name
 //! has a problem, and comes both before and after `good`, on the command line and in the alphabet.
 
-use quorlock_testkit::sampled;
+use quorlock_testkit::{sampled, scaled};
 
 use self::Problem::{Damaged, Failed, Held, Lost, Unknown};
 use super::fixture::{Fixture, OTHER_HOLDER};
@@ -93,8 +93,11 @@ fn every_subcommand_that_accepts_several_names_has_a_row() {
 fn one_good_name_does_not_hide_the_problem_of_another() {
     let mut fixture = Fixture::start(1);
     let mut failures = Vec::new();
-    for other in ["bad", "worse"] {
-        for names in sampled(2, [["good", other], [other, "good"]]) {
+    for (index, other) in ["bad", "worse"].into_iter().enumerate() {
+        // At the small scale, the two orders take turns.
+        for names in
+            sampled(2, [["good", other], [other, "good"]].into_iter().skip(scaled(index, 0)))
+        {
             for (problem, line, outcome) in cells(other) {
                 prepare(&mut fixture, problem, other, &names);
                 let line = line.replace("NAMES", &names.join(" "));
