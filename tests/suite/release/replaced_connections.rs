@@ -33,9 +33,9 @@ const CROWD_LIMIT: Duration = Duration::from_secs(1);
 /// The number of handles in a test. Each one repeats the scenario with its own connections and
 /// timing.
 const HANDLES: usize = 10;
-/// Ten handles behind proxies exceed a limit of 256 open files. Six still cover every case in
-/// [`Client::act`].
-const HANDLES_WITH_FEW_FILES: usize = 6;
+/// While it replaces its connections, a handle behind proxies needs 28 open files. With a limit of
+/// 256, four handles leave enough of them for the other tests that are running.
+const HANDLES_WITH_FEW_FILES: usize = 4;
 
 /// A handle, and the locks that it acquires before and during a fault.
 struct Client {
@@ -108,6 +108,11 @@ async fn clients(builder: impl Fn() -> quorlock::Builder) -> Vec<Client> {
     clients
 }
 
+fn drop_half_of_the_guards(clients: &mut [Client]) {
+    let half = clients.len() / 2;
+    clients[half..].iter_mut().for_each(Client::drop_guards);
+}
+
 /// Waits until every handle has abandoned its connections to the named nodes.
 async fn until_abandoned(clients: &[Client], names: &[String]) {
     let abandoned = |client: &Client| names.iter().all(|name| client.has_abandoned(name));
@@ -154,7 +159,7 @@ async fn run_with_faults(faults: [fn(&Relay); 2]) {
     }
     until_abandoned(&clients, &names).await;
     // Drop some guards while the nodes are unreachable, and the rest after they are back.
-    clients.iter_mut().skip(HANDLES / 2).for_each(Client::drop_guards);
+    drop_half_of_the_guards(&mut clients);
     (0..2).for_each(|i| cluster.proxy(i).repair());
     until_reconnected(&clients, &names).await;
     clients.iter_mut().for_each(Client::drop_guards);
@@ -199,7 +204,7 @@ async fn g4_nodes_that_are_paused_for_a_second_are_left_with_no_key() {
         client.act(number).await;
     }
     until_abandoned(&clients, &names).await;
-    clients.iter_mut().skip(HANDLES / 2).for_each(Client::drop_guards);
+    drop_half_of_the_guards(&mut clients);
     a_second.await;
     for i in 0..2 {
         cluster.node(i).resume().await.unwrap();
@@ -249,14 +254,14 @@ async fn g4_an_acquire_that_arrives_after_its_release_on_a_newer_connection_leav
         client.act(number).await;
     }
     until_abandoned(&clients, &names).await;
-    clients.iter_mut().skip(HANDLES / 2).for_each(Client::drop_guards);
+    drop_half_of_the_guards(&mut clients);
     until_reconnected(&clients, &names).await;
     clients.iter_mut().for_each(Client::drop_guards);
     for client in &clients {
         client.redlock.close(BOUND).await.unwrap();
     }
     assert!(
-        proxy.unanswered() > HANDLES as u64,
+        proxy.unanswered() > clients.len() as u64,
         "the proxy buffered too few requests for a meaningful test"
     );
     proxy.release();
